@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from fedsim.columns import score_in
 from fedsim.errors import InputError
 from fedsim.results.client_metrics import HELD_OUT_PREFIX, held_out_arrays
+from fedsim.results.compare import are_identical
 from fedsim.results.comparison import tables
 from fedsim.results.comparison.choices import stated_question
 from fedsim.results.comparison.curves import is_maximised, outcome_summary
@@ -20,10 +21,10 @@ from fedsim.results.comparison.grouping import RunsByVariant, ungrouped
 from fedsim.results.comparison.latex import tabular
 from fedsim.results.comparison.question import SIGNIFICANCE_LEVEL
 from fedsim.results.comparison.tables import Section, lines_of
+from fedsim.results.comparison.yardsticks import ALONE, CENTRAL
 from fedsim.results.result import Folder, Result, several
 
 Values = NDArray[np.float64]
-ALONE, CENTRAL = "local_only", "centralised"
 N_STANDARD_ERRORS = 2.0  # number of known standard errors above which a difference is considered significant
 MIN_MARGIN = 1e-12  # A smaller difference never counts as a gain or a loss, even if all seeds agree on it.
 MAX_PRINTED_CLIENTS = 50  # clients in a printed table; CSV and JSON contain all of them
@@ -91,8 +92,10 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
         common_seeds = [seed for seed in by_seed if seed in baseline]
         if name == baseline_of[name] or not common_seeds:
             continue
-        n_seeds = len(common_seeds)
         differences = np.stack([by_seed[seed] - baseline[seed] for seed in common_seeds])
+        # Seeds that repeat the same runs are no further evidence.
+        are_repeated = are_identical(finished[name]) and are_identical(finished[baseline_of[name]])
+        n_seeds = 1 if are_repeated else len(common_seeds)
         mean = differences.mean(axis=0)
         error = differences.std(axis=0, ddof=1) / math.sqrt(n_seeds) if n_seeds > 1 else np.full(len(mean), np.nan)
         columns[f"{name}_vs"] = mean
@@ -108,6 +111,14 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
         n_open = len(gain) - n_gain - n_lose
         benefits[name] = {"gain": n_gain, "lose": n_lose, "open": n_open, "seeds": n_seeds}
         seeds = f"{n_seeds} seeds" if n_seeds > 1 else "a single seed"
+        if n_seeds < len(common_seeds):
+            seeds = f"{len(common_seeds)} identical seeds"
+        if np.isnan(margin).all():
+            notes.append(
+                f"{name}: {(gain > MIN_MARGIN).sum()} of {len(clients)} clients do better than {baseline_of[name]},"
+                f" and {(gain < -MIN_MARGIN).sum()} worse; {seeds} cannot show whether this is chance"
+            )
+            continue
         notes.append(
             f"{name}: {n_gain} of {len(clients)} clients benefit, compared with {baseline_of[name]};"
             f" {n_lose} do worse; for {n_open}, the difference may be due to chance ({seeds})"

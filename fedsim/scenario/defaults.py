@@ -49,7 +49,7 @@ def warnings_on_changed_weights(parts: Sequence[Variant], base: Path) -> Iterato
     if prefer_uniform and affected:
         yield (
             f"problem.weights: the default is uniform because of {_method_names(prefer_uniform)}."
-            f" Alone, {_method_names(affected)} would have samples."
+            f" In a separate study, {_method_names(affected)} would have samples."
             " Set problem.weights to choose the objective of all variants"
         )
 

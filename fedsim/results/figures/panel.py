@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from fedsim.columns import CLOCKS, COUNTS, column_of
 from fedsim.results.comparison.curves import band, broke_off, has_log_axis, initial_size, observed, rounding_level
+from fedsim.results.comparison.yardsticks import lacks_cost
 from fedsim.results.figures.figure import Look, as_label
 from fedsim.results.result import guarantee_in
 
@@ -168,7 +169,7 @@ def default_limits(runs: Sequence[Result], metric: str) -> tuple[float | None, f
 
 def is_spread_out(runs: Sequence[Result], cost: str) -> bool:
     """Return whether costs differ by orders of magnitude: a linear axis would hide the cheaper methods."""
-    ends = [run.last(cost) for run in runs]
+    ends = [run.last(cost) for run in runs if not lacks_cost([run], cost)]
     return bool(ends) and min(ends) > 0 and max(ends) > LOG_AXIS_COST_RATIO * min(ends)
 
 
@@ -185,13 +186,17 @@ def draw_line(axis: Axes, runs: Sequence[Result], metric: str, cost: str, label:
     """Draw the median over runs and a band between their quartiles. For two runs, the band is between both.
 
     Straight lines join the observations. Counts and the privacy loss are drawn as steps. A run that diverged or failed
-    is drawn separately.
+    is drawn separately. A baseline that does not have this cost is a horizontal line at its final value.
     """
     for run in filter(broke_off, runs):
         _draw_broken_off(axis, run, metric, cost, look)
     has_steps = _is_count_or_privacy_loss(metric)
     logarithmic = has_log_axis(runs, metric)
     healthy_runs = [run for run in runs if not broke_off(run)]
+    if lacks_cost(healthy_runs, cost):
+        final_value = float(np.median([run.last(metric) for run in healthy_runs]))
+        axis.axhline(final_value, label=label, **look.line | {"marker": "", "linestyle": "--"})
+        return
     median_band = band(healthy_runs, metric, cost, logarithmic)
     if median_band is None:
         axis.plot([], [], label=label, **look.line)  # only an entry in the legend
