@@ -3,6 +3,10 @@
 A scenario has only a graph, a CSV file, a problem, a method and a horizon. Each further command is the one that fedsim
 has printed. A model is useful if it is within 10 % of scikit-learn's test error, or 2 points of its accuracy. A private
 one must have 10 % less error than a constant, or 2 points more accuracy. Get the large tables with `fedsim data get`.
+
+The method `perceptron` trains the default network with DProxSGT, in at most three commands. It is useful if its
+predictions of the raw test rows are within 10 % of the loss of scikit-learn's perceptron of the same size, or within
+2 points of its accuracy without a doubled loss.
 """
 
 from __future__ import annotations
@@ -13,6 +17,7 @@ import math
 import shlex
 import sys
 import tempfile
+import warnings
 from contextlib import chdir, redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
 from typing import Any
@@ -20,10 +25,14 @@ from unittest.mock import patch
 
 import pandas as pd
 from sklearn import datasets
+from sklearn.compose import TransformedTargetRegressor
 from sklearn.dummy import DummyClassifier, DummyRegressor
+from sklearn.exceptions import ConvergenceWarning
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LogisticRegression, Ridge
+from sklearn.metrics import log_loss
 from sklearn.model_selection import train_test_split
+from sklearn.neural_network import MLPClassifier, MLPRegressor
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
@@ -59,6 +68,8 @@ RANGES = {
     },
 }
 HORIZONS = {"dadao": 2000, "dproxsgt": 2000, "cdproxsgt": 2000, "diff2_gd": 500, "diff2_gossip": 500}
+METHODS = (*HORIZONS, "perceptron")
+PERCEPTRON_ROUNDS = 500
 TEST_SHARE = 0.25
 MOST_COMMANDS = 5
 
@@ -83,8 +94,7 @@ def reference(table: pd.DataFrame, kind: str, label: str, is_constant: bool) -> 
     return float(((predicted - truth) ** 2 if kind == "ridge" else predicted == truth).mean())
 
 
-def scenario_of(name: str, method: str) -> dict[str, Any]:
-    kind, label = TABLES[name]
+def scenario_of(kind: str, label: str, method: str) -> dict[str, Any]:
     scenario = {
         "topology": {"kind": "server" if method == "diff2_gd" else "ring", "n": 8},
         "problem": {"kind": kind, "data": {"kind": "csv", "file": "table.csv", "label": label, "held_out": TEST_SHARE}},
@@ -102,24 +112,63 @@ def output_of(words: list[str]) -> str:
     return output.getvalue()
 
 
+def paste_commands(most: int, ranges: dict[str, Any]) -> tuple[int, str]:
+    """Run `first.yaml` and the advised commands. Return their number, which names the last folder, and its output."""
+    commands, count, output = ["fedsim run first.yaml"], 0, ""
+    while commands and count < most:
+        count += 1
+        key = "problem.data.ranges="
+        words = [key + json.dumps(ranges) if word.startswith(key) else word for word in shlex.split(commands[0])]
+        output = output_of([*words, "--no-plot", "--folder", str(count)])
+        commands = [line for line in output.splitlines() if line.startswith("fedsim run ")]
+    return count, output
+
+
+def train_perceptron(name: str, table: pd.DataFrame, label: str, is_regression: bool) -> str:
+    """Follow the advice for a network in the current folder, and return a line on its predictions."""
+    table.to_csv("table.csv", index=False)
+    scenario = scenario_of("module", label, "dproxsgt")
+    scenario["problem"]["data"]["task"] = "regression" if is_regression else "classification"
+    scenario["schedule"]["horizon"] = PERCEPTRON_ROUNDS
+    Path("first.yaml").write_text(json.dumps(scenario), encoding="utf-8")
+    count, _ = paste_commands(3, {})
+
+    features = pd.get_dummies(table.drop(columns=label)).astype(float)
+    train, test, labelled, rows = train_test_split(features, table, test_size=TEST_SHARE, random_state=0)
+    network = (MLPRegressor if is_regression else MLPClassifier)(
+        hidden_layer_sizes=[16], activation="tanh", max_iter=500, random_state=0
+    )
+    model = TransformedTargetRegressor(network, transformer=StandardScaler()) if is_regression else network
+    with warnings.catch_warnings(action="ignore", category=ConvergenceWarning):
+        pipeline = make_pipeline(SimpleImputer(), StandardScaler(), model).fit(train, labelled[label])
+
+    def loss_and_accuracy(model: Any, inputs: pd.DataFrame) -> tuple[float, float]:
+        if is_regression:
+            return ((model.predict(inputs) - rows[label]) ** 2).mean(), math.nan
+        return log_loss(rows[label], model.predict_proba(inputs)), (model.predict(inputs) == rows[label]).mean()
+
+    loss, accuracy = loss_and_accuracy(fedsim.load(str(count)), rows)
+    rival_loss, rival_accuracy = loss_and_accuracy(pipeline, test)
+    is_useful = loss <= 1.1 * rival_loss or (accuracy >= rival_accuracy - 0.02 and loss < 2 * rival_loss)
+    scores = f"test_loss {loss:.4g}, scikit-learn {rival_loss:.4g}"
+    scores += "" if is_regression else f"; accuracy {accuracy:.3f} and {rival_accuracy:.3f}"
+    return f"{name:<19}perceptron   {count} commands, {scores}: {'useful' if is_useful else 'MISSED'}"
+
+
 def follow_advice(name: str, method: str) -> str:
     """Paste commands in the current folder until fedsim prints none, and return a line on the last run."""
-    table, scenario = raw_table(name), scenario_of(name, method)
+    table = raw_table(name)
     kind, label = TABLES[name]
+    if method == "perceptron":
+        return train_perceptron(name, table, label, is_regression=kind == "ridge")
+    scenario = scenario_of(kind, label, method)
     is_private = "privacy" in scenario
     table.to_csv("table.csv", index=False)
     Path("first.yaml").write_text(json.dumps(scenario), encoding="utf-8")
     texts = table.drop(columns=label).select_dtypes(exclude="number")
     ranges = {column: sorted(map(str, texts[column].dropna().unique())) for column in texts} | RANGES.get(name, {})
 
-    commands, count, output = ["fedsim run first.yaml"], 0, ""
-    while commands and count < MOST_COMMANDS:
-        count += 1
-        key = "problem.data.ranges="
-        words = [key + json.dumps(ranges) if word.startswith(key) else word for word in shlex.split(commands[0])]
-        output = output_of([*words, "--no-plot", "--folder", str(count)])
-        commands = [line for line in output.splitlines() if line.startswith("fedsim run ")]
-
+    count, output = paste_commands(MOST_COMMANDS, ranges)
     metric = "test_loss" if kind == "ridge" else "test_accuracy"
     value = fedsim.load(str(count)).runs[0].last(metric) if Path(str(count), "run.json").exists() else math.nan
     target = reference(table, kind, label, is_constant=is_private)
@@ -135,7 +184,7 @@ def follow_advice(name: str, method: str) -> str:
 
 def main() -> None:
     names = [name for name in TABLES if name in sys.argv] or TABLES
-    methods = [method for method in HORIZONS if method in sys.argv] or HORIZONS
+    methods = [method for method in METHODS if method in sys.argv] or METHODS
     for name in names:
         for method in methods:
             if name in RANGES or not method.startswith("diff2"):

@@ -28,6 +28,7 @@ WRITTEN = [
         "files",
         "limits",
         "network",
+        "predictions",
         "privacy",
         "scenarios",
         "scores",

@@ -12,7 +12,7 @@ from typing import Annotated
 
 import typer
 
-from fedsim.cli import examining, listing, presenting, running
+from fedsim.cli import examining, listing, models, presenting, running
 from fedsim.cli.job import is_rank_zero, leave_job, results_folder_hint, tell_torchrun
 from fedsim.files import UNWRITABLE, unwritable
 
@@ -33,7 +33,8 @@ app.add_typer(data_app, name="data", rich_help_panel="Look things up")
 COMMAND_GROUPS = {
     "Start here": (listing.init, examining.check, running.run, presenting.report, presenting.compare, presenting.plot),
     "More ways to run": (running.sweep, running.resume, running.flower, running.replay),
-    "More views of results": (presenting.watch, presenting.timeline, presenting.export),
+    "More views of results": (presenting.watch, presenting.timeline),
+    "Use a trained model": (models.predict, models.export),
     "Examine a method or a graph": (examining.certify, examining.audit, examining.rates),
     "Test your machines": (examining.doctor, examining.verify, examining.calibrate),
     "Look things up": (listing.list_, listing.schema),

@@ -1,8 +1,7 @@
-"""Commands that read result folders, and write figures, tables and models."""
+"""Commands that read result folders, and write figures and tables."""
 
 from __future__ import annotations
 
-import json
 import sys
 from contextlib import closing, suppress
 from pathlib import Path
@@ -16,57 +15,6 @@ from fedsim.files import writing
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result
-
-
-def export(
-    folder: Annotated[Path, typer.Argument(help="The folder of a finished run.")],
-    file: Annotated[Path, typer.Argument(help="The file to write, such as model.pt.")],
-    node: Annotated[
-        str | None,
-        typer.Option(help="Number or name of the node whose model is written (default: the mean model of all nodes)."),
-    ] = None,
-    best: Annotated[bool, typer.Option("--best", help="Write the best mean model (see `keep` in scenarios).")] = False,
-) -> None:
-    """Write the state_dict of a trained network to a file. For other problems, write the vector x.
-
-    If the classes have names, FILE.classes.json lists them in the order of the outputs.
-    """
-    import torch
-
-    from fedsim.results.models import notes_on_node_number
-    from fedsim.results.result import load_run
-
-    run = load_run(folder)
-    which = _which_model(node, best)
-    model = run.model(which)
-    if isinstance(which, int):
-        for note in notes_on_node_number(run.folder, "--node", which):
-            typer.echo(f"note: {note}", err=True)
-    if isinstance(model, torch.nn.Module):
-        tensors = model.state_dict()
-    else:
-        tensors = {"x": torch.from_numpy(model)}
-    with writing(file), file.open("wb") as opened:
-        torch.save(tensors, opened)
-    print(f"{len(tensors)} tensors, {sum(t.numel() for t in tensors.values()):,} numbers: {file}")
-
-    classes = run.classes
-    classes_have_names = classes != [str(number) for number in range(len(classes))]
-    if classes_have_names:
-        classes_file = file.with_name(f"{file.name}.classes.json")
-        with writing(classes_file):
-            classes_file.write_text(json.dumps(classes, ensure_ascii=False), encoding="utf-8")
-        print(f"{len(classes)} classes: {classes_file}")
-
-
-def _which_model(node: str | None, best: bool) -> int | str:
-    """Return the model that the options `--node` and `--best` select: `mean`, `best`, or a node's number or name."""
-    if node is None:
-        return "best" if best else "mean"
-    if best:
-        raise InputError("--best selects the mean model of all nodes. Remove --node")
-    is_number = node.removeprefix("-").isdecimal()
-    return int(node) if is_number else node
 
 
 def plot(

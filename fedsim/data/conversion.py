@@ -27,6 +27,14 @@ def as_inputs(given: Any) -> Inputs:
     return _input_tensor(given, keeps_booleans=False)
 
 
+def array_type_of(inputs: Any) -> str:
+    """Return "bytes", "whole" or "real" for an array or a tensor. `as_inputs` treats these types differently."""
+    name = str(inputs.dtype if hasattr(inputs, "dtype") else np.asarray(inputs).dtype).removeprefix("torch.")
+    if name == "uint8":
+        return "bytes"
+    return "whole" if name.startswith(("int", "uint", "bool")) else "real"
+
+
 def _input_tensor(given: Any, keeps_booleans: bool) -> torch.Tensor:
     """Return an input as a dense tensor. Bytes are scaled to [0, 1], and other whole numbers become int64.
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Literal
 
@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.data.missing import Missing, complete_records, filled, missing_cells, places_of, refuse_missing, removed_by
+from fedsim.data.notes import Note
 from fedsim.data.ranges import NO_RANGES, Ranges
 from fedsim.data.readers.categories import (
     DROP,
@@ -30,6 +31,7 @@ from fedsim.errors import AmbiguousLabels, InputError, did_you_mean, few
 
 LABEL_SAMPLE_SIZE = 10_000  # number of first labels that are inspected before all labels are sorted
 RECORDS_PER_BLOCK = 4096  # The features of so many records fit into the processor's cache.
+UNKNOWN, GAP = -1, -2  # codes of cells without a category
 
 
 def encode(
@@ -77,13 +79,14 @@ def encode(
         check_names(columns, keys, option, name)
     if codes:
         columns = {key: as_numbers_if_distinct(cells) if key in codes else cells for key, cells in columns.items()}
+    notes = total_row(columns)
     if missing != "drop":
+        notes += ranges.notes_on_filling(columns, skipped=(label, *drop))
         columns = ranges.with_filled_cells(columns, skipped=(label, *drop), categorical=codes)
     if ranges and constant == "refuse":  # A public category need not occur.
         constant = "keep"
     # For a large table, the CSV reader has already built one array of the numeric features.
     matrix: Matrix | None = getattr(columns, "matrix", None)
-    notes = total_row(columns)
 
     # Missing cells are refused, or their records are dropped, or they are left to be filled at the end.
     text_gets_zeros = missing_text == "zeros" and missing in (None, "refuse")
@@ -118,13 +121,29 @@ def encode(
     data = _with_features(replace(data, removed=removed), feature_keys, matrix, categorical, ranges)
 
     gaps = tuple(gap for gap in data.gaps if not (gap.text and text_gets_zeros))
-    notes += [*notes_on_filling(gaps), *data.notes]
+    notes += [*notes_on_filling(gaps, len(data)), *data.notes]
     if columns[label].dtype.kind == "O" and label not in codes:
         notes += remarks_on_numbers(label, classes, advice_on_codes(label, categorical))
-    data = replace(data, gaps=gaps, notes=tuple(notes))
+    data = replace(data, gaps=gaps, notes=tuple(notes)).with_fitted(
+        positions=positions_in([*columns], label),
+        filled=dict.fromkeys(dict(data.one_hot) if text_gets_zeros else ()),
+        label=label,
+        has_text_labels=columns[label].dtype.kind == "O",
+    )
     if add_common_sets is not None:
         data = add_common_sets(data)
     return checked(filled(data), constant=constant)
+
+
+def are_numbered(names: Collection[str]) -> bool:
+    """Return whether columns are called 0, 1, 2 and so on, as readers and pandas call those without names."""
+    return all(name == str(place) for place, name in enumerate(names))
+
+
+def positions_in(names: Sequence[str], label: str) -> tuple[str, ...]:
+    """Return the columns of a table if they are numbered, apart from a label that was given separately."""
+    inputs = [name for name in names if name != label]
+    return next((tuple(order) for order in (names, inputs) if are_numbered(order)), ())
 
 
 def check_names(columns: Mapping[str, Any], keys: Collection[str], option: str, data_name: str) -> None:
@@ -133,7 +152,7 @@ def check_names(columns: Mapping[str, Any], keys: Collection[str], option: str, 
         if key in columns:
             continue
         advice = ""
-        if list(columns) == list(map(str, range(len(columns)))):
+        if are_numbered(columns):
             advice = f". The columns have no names; give their number, such as {option}: {len(columns) - 1}"
         raise InputError(
             f"data {data_name!r}: {option}: no column {key!r}{did_you_mean(key, columns)}; it has "
@@ -147,12 +166,12 @@ def _with_features(
     """Return `data` with the features of its columns `keys`, and with their names, gaps and notes."""
     # A numeric column becomes one feature, and any other one a feature for each category.
     names: list[str] = []
-    first_feature: dict[str, int] = {}
+    levels_by_column: dict[str, Sequence[str] | None] = dict.fromkeys(keys)
     category_of_cell: dict[str, NDArray[np.int64]] = {}  # -1 for a missing cell
     one_hot, gaps, notes = [], [], []
     for key in keys:
         values = data.columns[key]
-        first_feature[key] = len(names)
+        first_feature = len(names)
         is_text = values.dtype.kind not in "fiub" or key in (categorical or ()) or key in ranges.categories
         if is_text:
             if key in ranges.categories:
@@ -160,6 +179,7 @@ def _with_features(
             else:
                 levels, category_of_cell[key], notes_on_column = _categories(key, values, data.name, categorical)
             names += [f"{key}={level}" for level in levels]
+            levels_by_column[key] = tuple(levels)
             one_hot.append((key, len(levels)))
             notes += notes_on_column
         else:
@@ -167,7 +187,7 @@ def _with_features(
         if matrix is None or key not in matrix.complete:
             missing_records = np.flatnonzero(missing_cells(values))
             if len(missing_records):
-                gaps.append(Gap(key, is_text, np.arange(first_feature[key], len(names)), missing_records))
+                gaps.append(Gap(key, is_text, np.arange(first_feature, len(names)), missing_records))
 
     if unlisted := [key for key in category_of_cell if key not in ranges.categories]:
         data = data.with_statistic(f"the categories of {few(map(repr, unlisted))}")
@@ -175,25 +195,34 @@ def _with_features(
     if matrix is not None and matrix.names == tuple(keys) and not category_of_cell:
         features = matrix.values
     else:
-        features = np.zeros((len(data), len(names)))
-        for begin in range(0, len(data), RECORDS_PER_BLOCK):
-            rows = slice(begin, begin + RECORDS_PER_BLOCK)
-            block = features[rows]
-            for key, first in first_feature.items():
-                if key in category_of_cell:
-                    codes = category_of_cell[key][rows]
-                    rows_with_text = np.flatnonzero(codes >= 0)
-                    block[:, first:][rows_with_text, codes[rows_with_text]] = 1.0
-                else:
-                    block[:, first] = data.columns[key][rows]
+        features = one_hot_matrix({**data.columns, **category_of_cell}, levels_by_column)
     return replace(
-        data,
+        data.with_fitted(columns=levels_by_column),
         features=features,
         feature_names=tuple(names),
         one_hot=tuple(one_hot),
         gaps=tuple(gaps),
         notes=tuple(notes),
     )
+
+
+def one_hot_matrix(
+    cells: Mapping[str, NDArray[Any]], columns: Mapping[str, Sequence[str] | None], order: Literal["C", "F"] = "C"
+) -> NDArray[np.float64]:
+    """Return the features of the `columns`. Their cells are numbers, or indices of categories, or negative for none."""
+    ends = np.cumsum([0, *(1 if levels is None else len(levels) for levels in columns.values())])
+    features = np.zeros((len(cells[next(iter(columns))]), ends[-1]), order=order)
+    for begin in range(0, len(features), RECORDS_PER_BLOCK):
+        rows = slice(begin, begin + RECORDS_PER_BLOCK)
+        block = features[rows]
+        for (key, levels), first in zip(columns.items(), ends, strict=False):
+            values = cells[key][rows]
+            if levels is None:
+                block[:, first] = values
+            else:
+                with_category = np.flatnonzero(values >= 0)
+                block[with_category, first + values[with_category]] = 1.0
+    return features
 
 
 def _categories(
@@ -227,11 +256,14 @@ def advice_on_codes(key: str, categorical: Collection[str] | None) -> str:
     return "" if categorical is None else f". If it has codes, set data.categorical: [{', '.join([*categorical, key])}]"
 
 
-def notes_on_filling(gaps: tuple[Gap, ...]) -> list[str]:
+def notes_on_filling(gaps: tuple[Gap, ...], n_records: int) -> list[str]:
     """Return a note with the number of filled cells in each column, if there are any."""
     if not gaps:
         return []
-    return [f"data: missing cells are filled: {few(f'{gap.name} {len(gap.records)}' for gap in gaps)}"]
+    kind = "data: missing cells are filled"
+    counts = {gap.name: len(gap.records) for gap in gaps}
+    text = f"{kind}: {few(f'{name} {count}' for name, count in counts.items())}"
+    return [Note(text, f"{kind}: {few(counts)}", kind, sum(counts.values()), max(counts.values()) / n_records)]
 
 
 def encode_labels(

@@ -19,12 +19,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.api.problem import Nodes, Problem, smooth_part
+from fedsim.data.notes import Note, of_worst_node
 from fedsim.errors import InputError, RunError
 
 T = TypeVar("T")
 
 FEW_BYTES = 1 << 15  # Up to this size of all nodes' terms together, every rank gets them, which saves an exchange.
-MOST_NOTES = 5  # on single nodes
 
 
 @dataclass(eq=False)
@@ -129,6 +129,7 @@ class Holding:
         gather: returns a value of every process that has a part of the records.
         files: for each key of the scenario that names a file for each node, these files.
         hashes: the SHA-256 of each of these files.
+        keys_paired_by_position: the keys whose files follow the nodes' names, although the training files are listed.
         built_for: the facts of a run on which all this depends. Runs with equal ones can share their problem.
         job: the connections to the ranks that hold the other nodes, if there are such ranks.
     """
@@ -140,6 +141,7 @@ class Holding:
     gather: Callable[[Any], list[Any]] = _alone
     files: dict[str, Sequence[str]] = field(default_factory=dict)
     hashes: dict[str, str] = field(default_factory=dict)
+    keys_paired_by_position: list[str] = field(default_factory=list)
     built_for: Any = None
     job: Placement | None = field(default=None, repr=False)
 
@@ -262,15 +264,12 @@ class Holding:
         list(self.each(check, descriptions))
 
     def notes(self, of_held: Iterable[Sequence[str]], key: str | None = None) -> list[str]:
-        """Return the first notes of all nodes with their names, given the notes of each held node."""
-        notes = [
-            f"data: {self.title(node, key)}: {note.removeprefix('data: ')}"
-            for node, of_node in enumerate(self.of_all(of_held))
-            for note in of_node
-        ]
-        if len(notes) > MOST_NOTES + 1:
-            notes[MOST_NOTES:] = [f"data: there are {len(notes) - MOST_NOTES} more notes on single nodes"]
-        return notes
+        """Return one note of each kind, with the total and the worst node, given the notes of each held node."""
+        by_kind: dict[str, dict[str, Note]] = defaultdict(dict)
+        for node, of_node in enumerate(self.of_all(of_held)):
+            for note in map(Note.of, of_node):
+                by_kind[note.kind][self.title(node, key)] = note
+        return [*map(of_worst_node, by_kind.values())]
 
 
 def of_ranks(holding: Holding | None, value: T) -> list[T]:

@@ -16,6 +16,7 @@ from fedsim.api.ranges import Positive
 from fedsim.data import catalogue
 from fedsim.data.catalogue import Origin
 from fedsim.data.encoding import encode
+from fedsim.data.preparation import Preparation
 from fedsim.data.records import Task
 from fedsim.data.source import LoadContext, Source
 from fedsim.data.table import Constant, Data, checked
@@ -74,6 +75,7 @@ class Bundled(KnownSource):
             task=task,
             classes=self.classes,
             feature_names=self.features,
+            preparation=Preparation(dict.fromkeys(self.features), array_shape=values.shape[1:]),
         )
         return checked(data, constant=self.constant)
 

@@ -13,9 +13,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.data.encoding import class_name, notes_on_filling
+from fedsim.data.encoding import GAP, UNKNOWN, are_numbered, class_name, notes_on_filling, one_hot_matrix
 from fedsim.data.in_memory import as_data
 from fedsim.data.missing import Missing, complete_records, missing_cells, refuse_missing
+from fedsim.data.notes import Note
 from fedsim.data.ranges import EMPTY
 from fedsim.data.readers.categories import declared_categories, levels_of, places_among
 from fedsim.data.readers.columns import Matrix
@@ -47,40 +48,52 @@ def table(columns: Mapping[str, NDArray[Any]], train: Data, name: str, drop: Col
         used = {key: values[kept] for key, values in used.items()}
     labels = used.pop(train.label)
 
-    features = np.zeros((len(labels), len(train.feature_names)))
-    n_categories = dict(train.one_hot)
+    known = train.preparation.columns
+    cells, notes_on_categories = coded(used, known, name, listed=train.ranged)
     gaps = []
     end = 0
-    for key, values in used.items():
-        begin, end = end, end + n_categories.get(key, 1)
-        is_missing = missing_cells(values)
+    for key, levels in known.items():
+        begin, end = end, end + (1 if levels is None else len(levels))
+        is_missing = missing_cells(cells[key]) if levels is None else cells[key] == GAP
         if is_missing.any():
-            gaps.append(Gap(key, key in n_categories, np.arange(begin, end), np.flatnonzero(is_missing)))
-        if key not in n_categories:
-            features[:, begin] = _numbers(values, f"column {key!r}")
+            gaps.append(Gap(key, levels is not None, np.arange(begin, end), np.flatnonzero(is_missing)))
+    notes += [*notes_on_categories, *notes_on_filling(tuple(gaps), len(labels))]
+    return replace(records(one_hot_matrix(cells, known), labels, train, name, notes, tuple(gaps)), rows=kept)
+
+
+def coded(
+    columns: Mapping[str, NDArray[Any]],
+    known: Mapping[str, Sequence[str] | None],
+    name: str,
+    listed: Collection[str] = (),
+) -> tuple[dict[str, NDArray[Any]], list[str]]:
+    """Return the cells of the `known` columns as `one_hot_matrix` takes them, and notes on unknown categories.
+
+    The categories of the columns in `listed` come from `data.ranges`.
+    """
+    cells, notes = {}, []
+    for key, categories in known.items():
+        if categories is None:
+            cells[key] = _numbers(columns[key], f"column {key!r}")
             continue
-        known = [feature.removeprefix(f"{key}=") for feature in train.feature_names[begin:end]]
-        levels, codes = declared_categories(key, values, name)
-        place_of_level = places_among(known, levels)
-        places = np.append(place_of_level, -1)[codes]  # The code -1 of a missing cell selects the appended -1.
-        is_known = places >= 0
-        features[is_known, begin + places[is_known]] = 1.0
-        if unknown := [
-            level for level, place in zip(levels, place_of_level, strict=True) if place < 0 and level != EMPTY
-        ]:
-            source = "data.ranges" if key in train.ranged else "the training file"
+        levels, codes = declared_categories(key, columns[key], name)
+        places = places_among(categories, levels)
+        cells[key] = np.append(places, GAP)[codes]  # The code -1 of a missing cell selects the last entry.
+        if unknown := [code for code, level in enumerate(levels) if places[code] == UNKNOWN and level != EMPTY]:
+            fact = f"column {key!r} has categories that {'data.ranges' if key in listed else 'the training file'} lacks"
+            count = int(np.isin(codes, unknown).sum())
+            examples = few((repr(levels[code]) for code in unknown), 5)
+            text = f"{fact} ({examples}), so all its features are 0 in {count} of {len(codes)} records"
             notes.append(
-                f"column {key!r} has categories that {source} lacks ({few(map(repr, unknown), 5)}), so all its"
-                f" features are 0 in {np.count_nonzero(~is_known & ~is_missing)} of {len(labels)} records"
+                Note(text, f"{fact}, for which all its features are 0", amount=count, share=count / len(codes))
             )
-    data = records(features, labels, train, name, [*notes, *notes_on_filling(tuple(gaps))], tuple(gaps))
-    return replace(data, rows=kept)
+    return cells, notes
 
 
-def names_in_other_case(names: Collection[str], train: Data) -> dict[str, str]:
-    """Return the training file's name for each column that differs from it only in letter case, and has no rival."""
-    unknown = [name for name in names if name not in train.columns]
-    absent = [name for name in train.columns if name not in names]
+def names_in_other_case(names: Collection[str], wanted: Collection[str]) -> dict[str, str]:
+    """Return the wanted name for each column that differs from it only in letter case, and has no rival."""
+    unknown = [name for name in names if name not in wanted]
+    absent = [name for name in wanted if name not in names]
     counts = Counter(name.casefold() for name in (*unknown, *absent))
     by_folded = {name.casefold(): name for name in absent if counts[name.casefold()] == 2}
     return {name: by_folded[name.casefold()] for name in unknown if name.casefold() in by_folded}
@@ -88,8 +101,7 @@ def names_in_other_case(names: Collection[str], train: Data) -> dict[str, str]:
 
 def _used_columns(columns: Mapping[str, NDArray[Any]], train: Data, drop: Collection[str]) -> dict[str, NDArray[Any]]:
     """Return the label and the columns that become features, in the order of the training file."""
-    have_no_names = list(train.columns) == [str(place) for place in range(len(train.columns))]
-    if have_no_names and len(columns) != len(train.columns):
+    if are_numbered(train.columns) and len(columns) != len(train.columns):
         raise InputError(
             f"it has {len(columns)} columns, and the training file has {len(train.columns)}. Give both the same "
             "columns, or name them in a first line"

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.data.holding import of_ranks
+from fedsim.data.notes import Note
 from fedsim.data.records import Data, Gap
 from fedsim.errors import InputError, few
 
@@ -96,7 +97,9 @@ def complete_records(
         reason = f"have no {label!r}"
     notes = list[str]()
     if is_removed.any():
-        notes.append(f"data: {int(is_removed.sum())} of {len(is_removed)} records {reason} and are left out")
+        count, fact = int(is_removed.sum()), f"records {reason} and are left out"
+        text = f"data: {count} of {len(is_removed)} {fact}"
+        notes.append(Note(text, f"data: some {fact}", amount=count, share=count / len(is_removed)))
     return np.flatnonzero(~is_removed), notes
 
 
@@ -132,7 +135,36 @@ def filled(data: Data, training: NDArray[np.int64] | None = None) -> Data:
     fill_values = [_fill_value(data, gap, is_training) for gap in data.gaps]
     if any(of_ranks(data.holding, any(len(gap.records) for gap in data.gaps))):
         data = data.with_statistic("missing: mean")
-    return data.map_sets(lambda records: _with_gaps_filled(records, fill_values))
+
+    by_column = dict(data.preparation.filled)
+    for gap, value in zip(data.gaps, fill_values, strict=True):
+        feature = data.feature_names[gap.features[value.argmax()]]
+        by_column[gap.name] = feature.removeprefix(f"{gap.name}=") if gap.text else float(value[0])
+    return data.map_sets(lambda records: _with_gaps_filled(records, fill_values)).with_fitted(filled=by_column)
+
+
+def with_fills_for_new_rows(data: Data) -> Data:
+    """Record the fill values of `missing: mean` for the complete columns of a dense table, too."""
+    fitted = data.preparation
+    if not (fitted.knows_inputs and data.feature_names and isinstance(data.features, np.ndarray)):
+        return data
+
+    def sums_and_count(records: slice) -> NDArray[np.float64]:
+        return np.append(np.ascontiguousarray(data.features[records]).sum(axis=0), len(data.labels[records]))
+
+    if data.holding:
+        ranges = data.node_ranges()
+        total = data.holding.total(np.zeros(len(data.feature_names) + 1), lambda node: sums_and_count(ranges[node]))
+    else:
+        total = sums_and_count(slice(None))
+    means = dict(zip(data.feature_names, (total[:-1] / total[-1]).tolist(), strict=True))
+
+    # The value of a dropped feature has no effect.
+    by_column: dict[str, Any] = {}
+    for key, levels in (fitted.columns or dict.fromkeys(fitted.encoded_names)).items():
+        shares = {level: means.get(f"{key}={level}", 0.0) for level in levels or ()}
+        by_column[key] = means.get(key, 0.0) if levels is None else max(shares, key=shares.__getitem__, default=None)
+    return data.with_fitted(filled=by_column | dict(fitted.filled))
 
 
 def with_matching_gaps(data: Data) -> Data:

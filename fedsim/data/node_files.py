@@ -7,8 +7,11 @@ import os
 import re
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from itertools import product
 from pathlib import Path
 from typing import Any, TypeVar
+
+import numpy as np
 
 from fedsim.data.holding import Holding, placement_for
 from fedsim.errors import InputError, Unavailable, few
@@ -18,6 +21,7 @@ from fedsim.formats.compressed import COMPRESSION_SUFFIXES
 T = TypeVar("T")
 
 NODE = "{node}"
+WORD = re.compile(r"\d+|[^\W\d_]+|.")
 KINDS = ("csv", "parquet", "npz", "libsvm")
 KEY_BY_PROBLEM = {"router_scores": "file", "byte_language": "corpus"}
 
@@ -67,7 +71,9 @@ def visible_files(pattern: str | Sequence[str], base: Path) -> list[str]:
     return sorted((name for name in map(str, pattern) if os.path.isfile(_path(name, base))), key=natural)
 
 
-def assign_files(files: Mapping[str, Any], base: Path, n: int | None, needs_all: str = "") -> Holding:
+def assign_files(
+    files: Mapping[str, Any], base: Path, n: int | None, needs_all: str = "", common: Mapping[str, str] | None = None
+) -> Holding:
     """Return the nodes of this rank, with the files of all nodes. No file is opened.
 
     Args:
@@ -75,6 +81,7 @@ def assign_files(files: Mapping[str, Any], base: Path, n: int | None, needs_all:
         base: folder of relative names.
         n: number of nodes, if it is known.
         needs_all: see `Placement.hold`.
+        common: the files of the common test and validation sets, by key.
 
     Raises:
         InputError: the number of files is not n.
@@ -88,6 +95,10 @@ def assign_files(files: Mapping[str, Any], base: Path, n: int | None, needs_all:
             advice = f"Set topology.n: {len(listed)}, or correct the files" if listed else f"Look in {base}"
             if isinstance(file, str):
                 advice += f". Rank 0 expands {file}, so use {NODE} or a list for files on other hosts"
+            for other, pattern in {**files, **(common or {})}.items():
+                held_out = {_path(name, base).resolve() for name in visible_files(pattern, base) if other != key}
+                if among := [name for name in listed if _path(name, base).resolve() in held_out]:
+                    advice = f"They include {few(among, 4)} of {other}. Name only the training files"
             raise InputError(f"{key}: got {len(listed)} files ({few(listed, 4) or 'none'}) for {n} nodes. {advice}")
         if repeated := [name for name, count in Counter(map(Path, listed)).items() if count > 1]:
             raise InputError(f"{key}: {repeated[0]} is listed twice. Give each node its own file")
@@ -105,13 +116,27 @@ def assign_files(files: Mapping[str, Any], base: Path, n: int | None, needs_all:
 
     holding = placement_for(n).hold(clients, needs_all)
     for key, file in files.items():
-        holding.files[key] = [file.replace(NODE, name) for name in holding.names] if has_node(file, base) else listed
+        if not has_node(file, base):
+            holding.files[key] = listed
+            continue
+        # The nodes' names come first. Each host counts the files of its own nodes for each reading.
+        readings = [holding.names, *_differing_parts(listed)]
+        candidates = [[file.replace(NODE, name) for name in names] for names in readings]
+        best = 0
+        if listed:
+            counts = [sum(bool(_matches(names[node], base)) for node in holding.nodes) for names in candidates]
+            best = int(np.sum(holding.gather(counts), axis=0).argmax())
+        holding.files[key] = candidates[best]
+        if listed and not best:
+            holding.keys_paired_by_position.append(key)
     return holding
 
 
-def hold_files(files: Mapping[str, Any], base: Path, n: int | None, needs_all: str = "") -> Holding:
+def hold_files(
+    files: Mapping[str, Any], base: Path, n: int | None, needs_all: str = "", common: Mapping[str, str] | None = None
+) -> Holding:
     """Do the same as `assign_files`, and add the hashes. Each rank computes those of its own files."""
-    holding = assign_files(files, base, n, needs_all)
+    holding = assign_files(files, base, n, needs_all, common)
 
     def hash_of(path: Path) -> str:
         try:
@@ -127,9 +152,47 @@ def hold_files(files: Mapping[str, Any], base: Path, n: int | None, needs_all: s
         except OSError as error:
             raise Unavailable(f"it cannot be read ({error.strerror}). Name a readable file") from None
 
+    def expanded(name: str) -> str:
+        first, *others = _matches(name, base) or [name]
+        if others:
+            raise InputError(f"{1 + len(others)} files match ({few([first, *others], 3)}). Join them to one file")
+        return first
+
     for key, names in holding.files.items():
+        if has_node(files[key], base) and "*" in files[key]:
+            own = [names[node] for node in holding.nodes]
+            holding.files[key] = names = holding.of_all(holding.each(expanded, own, key))
         holding.hashes |= zip(names, holding.of_all(read_each(holding, key, base, hash_of)), strict=True)
     return holding
+
+
+def notes_on_further_files(holding: Holding, key: str, common: Path) -> list[str]:
+    """Return notes if a node trains on the held-out records of a key, or may have those of another node.
+
+    `common` is the key's file, unless each node has its own.
+    """
+    notes = []
+    training = holding.files["data.file"]
+    hashes = {holding.hashes[name] for name in holding.files[key]} if key in holding.files else {sha256_of(common)}
+    if nodes := [node for node, name in enumerate(training) if holding.hashes[name] in hashes]:
+        notes.append(
+            f"{key}: its records are also the training records of {few(map(holding.title, nodes), 3)}, so its scores"
+            " are too good. Name only the training files in data.file"
+        )
+    if key in holding.keys_paired_by_position:
+        for node, part in enumerate(next(iter(_differing_parts(training)), ())):
+            if not (_contains(holding.names[node], part) or _contains(part, holding.names[node])):
+                notes.append(
+                    f"{key}: {holding.title(node)} gets {holding.files[key][node]}, whose name does not match. If it"
+                    f" belongs to another site, use {NODE} in data.file too, or list the files in the nodes' order"
+                )
+                break
+    return notes
+
+
+def names_its_node(holding: Holding) -> bool:
+    """Return whether the name of every node is the part in which its training file differs from the others."""
+    return list(holding.names) in _differing_parts(holding.files.get("data.file", ()))
 
 
 def read_each(holding: Holding, key: str, base: Path, read: Callable[[Path], T]) -> list[T]:
@@ -145,6 +208,32 @@ def _client_names(files: Sequence[str]) -> Sequence[str]:
         if len(set(names)) == len(files):
             return names
     return files
+
+
+def _differing_parts(files: Sequence[str]) -> list[list[str]]:
+    """Return the part in which the names differ, and then its extensions by common words, such as 1, and then site1."""
+    if len(files) < 2:
+        return []
+    words: list[Any] = [WORD.findall(str(file)) for file in files]
+    before = os.path.commonprefix(words)  # noqa: RUF071
+    after = os.path.commonprefix([one[len(before) :][::-1] for one in words])  # noqa: RUF071
+    # A site's name does not extend over several folders.
+    reaches = [[*common[::-1], "/"].index("/") for common in (before, after)]
+    return [
+        ["".join(one[len(before) - left : len(one) - len(after) + right]) for one in words]
+        for left, right in sorted(product(*(range(1 + reach) for reach in reaches)), key=sum)
+    ]
+
+
+def _contains(name: str, part: str) -> bool:
+    """Return whether a name has all words and numbers of a part, in a row. 01 counts as 1."""
+    whole, sought = ("|".join(word.lstrip("0").casefold() for word in WORD.findall(text)) for text in (name, part))
+    return f"|{sought}|" in f"|{whole}|"
+
+
+def _matches(name: str, base: Path) -> list[str]:
+    """Return a node's file if it is on this host. A star stands for a name that only this host knows."""
+    return [name] if os.path.isfile(_path(name, base)) else visible_files(name, base)
 
 
 def _path(name: str, base: Path) -> Path:

@@ -13,10 +13,11 @@ from fedsim.data.batches import LABELS
 from fedsim.data.draws import generator
 from fedsim.data.holding import Holding, placement_for
 from fedsim.data.in_memory import task_of_column
-from fedsim.data.missing import filled, with_matching_gaps
+from fedsim.data.missing import filled, with_fills_for_new_rows, with_matching_gaps
 from fedsim.data.names_of_parts import compare_names, names_only, refuse_moved_columns
 from fedsim.data.node_partition import OWN_SETS, HeldLists
 from fedsim.data.node_tables import encode_tables, joined
+from fedsim.data.notes import under
 from fedsim.data.readers.arrow import frame_columns
 from fedsim.data.reading import is_pair
 from fedsim.data.records import Data
@@ -144,10 +145,12 @@ def _of_tables(holding: Holding, clients: Sequence[Splits], common: Splits, labe
             records = joined(holding, parts, [*map(len, parts)])
         else:
             continue
-        notes = [f"{split}: {note.removeprefix('data: ')}" for note in records.notes]
+        notes = [under(split, note) for note in records.notes]
         data = replace(data, notes=(*data.notes, *notes), **{key: records})
 
     if task == "classification":
         data = data.map_sets(lambda records: replace(records, label_values=template.columns[label]))
     data = checked(filled(with_matching_gaps(data)), constant="keep")
+    if missing == "mean":
+        data = with_fills_for_new_rows(data)
     return replace(data, refill=lambda training, _: filled(data, training)) if data.gaps else data

@@ -19,6 +19,7 @@ from fedsim.data.encoding import (
     check_names,
     encode_labels,
     may_be_classes_or_amounts,
+    positions_in,
     refuse_many_categories,
 )
 from fedsim.data.holding import Holding
@@ -34,8 +35,9 @@ from fedsim.data.readers.categories import (
     total_row,
 )
 from fedsim.data.records import Data, Gap, features_with_room
+from fedsim.data.site_differences import notes_on_sites
 from fedsim.data.sparse_features import is_sparse
-from fedsim.errors import InputError, few
+from fedsim.errors import AmbiguousLabels, InputError, few
 from fedsim.system.memory import release_free_memory
 
 T = TypeVar("T")
@@ -57,7 +59,6 @@ class _Table(NamedTuple):
 
     size: int
     columns: dict[str, _Values]
-    notes: list[str]
 
 
 def encode_tables(
@@ -77,15 +78,14 @@ def encode_tables(
     `encode` describes the options. The features have the order of node 0's columns.
     """
     codes = categorical or ()
-    headers = holding.of_all(list(table) for table in tables)
-    _refuse_other_columns(holding, [frozenset(header).difference(drop) for header in headers])
-    for option, keys in (("label", [label]), ("drop", drop), ("categorical", codes)):
-        check_names({key: None for header in headers for key in header}, keys, option, name)
+    headers = _checked_headers(holding, tables, name, label, drop, codes)
     feature_keys = [key for key in headers[0] if key != label and key not in drop]
-    if not feature_keys:
-        raise InputError(f"data {name!r}: there are no columns except for the label {label!r}. Give a feature")
-
-    if missing != "drop":
+    notes_of_held = [*map(total_row, tables)]
+    if ranges and missing != "drop":
+        notes_of_held = [
+            own + ranges.notes_on_filling(table, (label, *drop))
+            for own, table in zip(notes_of_held, tables, strict=True)
+        ]
         tables[:] = [ranges.with_filled_cells(table, (label, *drop), codes) for table in tables]
     unlisted = [key for key in feature_keys if key not in ranges.categories]
     dropped: dict[str, list[NDArray[Any]]] = {key: [] for key in drop if all(key in header for header in headers)}
@@ -104,49 +104,72 @@ def encode_tables(
         columns = {key: _values_of(key, used[key][kept], name, categorical) for key in unlisted if key in used}
         columns[label] = _values_of_labels(label, used[label][kept], name, task, categorical)
         size = columns[label].n_filled
-        return _Table(size, dict.fromkeys(complete, _Values(size, False, None)) | columns, total_row(table))
+        return _Table(size, dict.fromkeys(complete, _Values(size, False, None)) | columns)
 
     own = list(holding.each(summarise, tables))
     summaries = holding.of_all(own)
-    notes = holding.notes(table.notes for table in own)
+    notes = holding.notes(notes_of_held)
 
-    # The types of the template's columns tell a reader of test files which ones are text.
-    columns: dict[str, NDArray[Any]] = {key: np.empty(0) for key in headers[0]}
-    feature_names, one_hot = [], []
-    for key in feature_keys:
-        levels = ranges.categories.get(key)
-        if levels is None:
-            of_nodes = [table.columns[key] for table in summaries]
-            distinct = _union(holding, key, of_nodes, categorical)
-            if distinct is None:
-                feature_names.append(key)
-                continue
-            levels, _ = declared_categories(key, distinct, name)
-            refuse_many_categories(key, levels, name)
-            if key not in codes:
-                notes += remarks(key, levels, sum(values.n_filled for values in of_nodes))
-                notes += remarks_on_numbers(key, levels, advice_on_codes(key, categorical))
-            notes += remarks_on_spellings(levels, f"categories of the column {key!r}")
-        columns[key] = np.empty(0, object)
-        feature_names += [f"{key}={level}" for level in levels]
-        one_hot.append((key, len(levels)))
-
+    levels_by_column = {key: ranges.categories.get(key) for key in feature_keys}
+    for key in unlisted:
+        of_nodes = [table.columns[key] for table in summaries]
+        levels_by_column[key], notes_on_column = _categories_of_all(holding, key, of_nodes, name, categorical)
+        notes += notes_on_column
     template = _with_classes(holding, [table.columns[label] for table in summaries], label, name, task, categorical)
-    template = replace(
-        template,
-        features=np.empty((0, len(feature_names))),
-        feature_names=tuple(feature_names),
-        columns=columns | template.columns,
-        one_hot=tuple(one_hot),
-        ranged=tuple(ranges.categories),
-    )
+    template = replace(_with_columns(template, headers[0], levels_by_column), ranged=tuple(ranges.categories))
+
     encoded = holding.each(lambda table: like_training.table(table, template, name, drop, missing), emptying(tables))
     data = joined(holding, encoded, [table.size for table in own])
-    if texts := [key for key, _ in one_hot if key in unlisted]:
+    if texts := [key for key, _ in template.one_hot if key in unlisted]:
         data = data.with_statistic(f"the categories of {few(map(repr, texts))}")
     # Custom problems may read the dropped columns.
     of_records = {key: np.concatenate(parts, dtype=_common_type(parts)) for key, parts in dropped.items()}
-    return replace(data, columns=of_records, notes=(*notes, *data.notes)), template
+    return replace(data, columns=of_records, notes=(*notes_on_sites(data), *notes, *data.notes)), template
+
+
+def _checked_headers(
+    holding: Holding, tables: Sequence[Columns], name: str, label: str, drop: Collection[str], codes: Collection[str]
+) -> list[list[str]]:
+    """Return the names of each node's columns, if these agree with each other and with the keys."""
+    headers = holding.of_all(list(table) for table in tables)
+    _refuse_other_columns(holding, [frozenset(header).difference(drop) for header in headers])
+    for option, keys in (("label", [label]), ("drop", drop), ("categorical", codes)):
+        check_names({key: None for header in headers for key in header}, keys, option, name)
+    if set(headers[0]) <= {label, *drop}:
+        raise InputError(f"data {name!r}: there are no columns except for the label {label!r}. Give a feature")
+    return headers
+
+
+def _categories_of_all(
+    holding: Holding, key: str, of_nodes: Sequence[_Values], name: str, categorical: Collection[str] | None
+) -> tuple[list[str] | None, list[str]]:
+    """Return the categories of a column over all nodes, or None if it has numbers, and the notes of `encode`."""
+    distinct = _union(holding, key, of_nodes, categorical)
+    if distinct is None:
+        return None, []
+    levels, _ = declared_categories(key, distinct, name)
+    refuse_many_categories(key, levels, name)
+    notes = []
+    if key not in (categorical or ()):
+        notes += remarks(key, levels, sum(values.n_filled for values in of_nodes))
+        notes += remarks_on_numbers(key, levels, advice_on_codes(key, categorical))
+    return levels, notes + remarks_on_spellings(levels, f"categories of the column {key!r}")
+
+
+def _with_columns(template: Data, header: Sequence[str], inputs: Mapping[str, Sequence[str] | None]) -> Data:
+    """Return a template with the features of these inputs, each of which has its categories or None."""
+    template = template.with_fitted(columns=inputs, positions=positions_in(header, template.label))
+    one_hot = {key: len(levels) for key, levels in inputs.items() if levels is not None}
+    names = tuple(template.preparation.encoded_names)
+    # The types of the columns tell a reader of test files which ones are text.
+    columns = {key: np.empty(0, object if key in one_hot else float) for key in header}
+    return replace(
+        template,
+        features=np.empty((0, len(names))),
+        feature_names=names,
+        columns=columns | template.columns,
+        one_hot=tuple(one_hot.items()),
+    )
 
 
 def encode_matrices(holding: Holding, parts: list[Data], name: str, task: str) -> tuple[Data, Data]:
@@ -154,17 +177,18 @@ def encode_matrices(holding: Holding, parts: list[Data], name: str, task: str) -
     holding.refuse_differences([f"{part.features.shape[1]} features" for part in parts])
     label = parts[0].label or "label"
     of_nodes = holding.of_all(holding.each(lambda part: _values_of_labels(label, part.labels, name, task, None), parts))
+    template = _with_classes(holding, of_nodes, label, name, task, None)
     template = replace(
-        _with_classes(holding, of_nodes, label, name, task, None),
+        template,
+        preparation=replace(parts[0].preparation, has_text_labels=template.preparation.has_text_labels),
         features=parts[0].features[:0].copy(),
         feature_names=parts[0].feature_names,
         label=parts[0].label,
     )
 
     sizes = [*map(len, parts)]
-    return joined(
-        holding, holding.each(lambda part: like_training.matrix(part, template), emptying(parts)), sizes
-    ), template
+    data = joined(holding, holding.each(lambda part: like_training.matrix(part, template), emptying(parts)), sizes)
+    return replace(data, notes=(*notes_on_sites(data), *data.notes)), template
 
 
 def joined(holding: Holding, parts: Iterable[Data], sizes: Sequence[int], key: str | None = None) -> Data:
@@ -313,5 +337,26 @@ def _with_classes(
         distinct, task = np.zeros(1), "regression"
     elif distinct.dtype.kind == "O" and task != "regression":
         categorical = [label]  # The nodes have checked their texts, for which the frequencies matter.
-    labels, found_task, classes = encode_labels(distinct, name, label, task, categorical)
-    return Data(np.empty((0, 0)), labels[:0], {label: distinct}, name, found_task, classes, label=label)
+    sites = "" if task == "regression" else _sites_of_classes(holding, of_nodes, label, name)
+    try:
+        labels, found_task, classes = encode_labels(distinct, name, label, task, categorical)
+    except AmbiguousLabels as error:
+        raise AmbiguousLabels(f"{error}{sites}") from None
+    template = Data(
+        np.empty((0, 0)), labels[:0], {label: distinct}, name, found_task, classes, label=label, sites_of_classes=sites
+    )
+    return template.with_fitted(label=label, has_text_labels=distinct.dtype.kind == "O")
+
+
+def _sites_of_classes(holding: Holding, of_nodes: Sequence[_Values], label: str, name: str) -> str:
+    """Return the end of an error, with the labels of the nodes if these differ. Rare sets of labels come first."""
+    nodes_by_labels: dict[str, list[int]] = {}
+    for node, values in enumerate(of_nodes):
+        if values.distinct is not None:
+            names, _ = declared_categories(label, values.distinct, name)
+            nodes_by_labels.setdefault(few(map(repr, names), 5), []).append(node)
+    if len(nodes_by_labels) < 2:
+        return ""
+    groups = sorted(nodes_by_labels.items(), key=lambda group: len(group[1]))
+    parts = [f"{labels} at {few(map(holding.title, nodes), 2)}" for labels, nodes in groups[:3]]
+    return f". The labels are {'; '.join(parts)}. If some mean the same, write them alike"

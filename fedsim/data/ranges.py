@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from fedsim.data.batches import Unloaded
 from fedsim.data.missing import missing_cells
+from fedsim.data.notes import Note
 from fedsim.data.readers.categories import declared_categories, places_among
 from fedsim.data.records import Data
 from fedsim.data.sparse_features import densified
@@ -82,6 +83,16 @@ class Ranges:
                 filled[name] = np.where(is_missing, sum(interval) / 2, values.astype(np.float64))
         return {**columns, **filled} if filled else columns
 
+    def notes_on_filling(self, columns: Mapping[str, NDArray[Any]], skipped: Collection[str] = ()) -> list[str]:
+        """Return a note if `with_filled_cells` fills most cells of some columns."""
+        ranged = [
+            name
+            for name, values in columns.items()
+            if name not in skipped and (name in self.categories or (self.interval(name) and values.dtype.kind == "f"))
+        ]
+        cells = {name: missing_cells(columns[name]) for name in ranged}
+        return _notes_on_most(cells, "are missing, and data.ranges fills them. Check the file")
+
     def encoded(self, column: str, values: NDArray[Any], name: str) -> tuple[list[str], NDArray[np.int64], list[str]]:
         """Return the listed categories of a column, that of each cell or -1, and a note on any others."""
         listed = list(self.categories[column])
@@ -89,16 +100,16 @@ class Ranges:
         places = places_among(listed, levels)
         notes = []
         if others := [level for level, place in zip(levels, places, strict=True) if place < 0 and level != EMPTY]:
-            notes.append(
-                f"data.ranges: column {column!r} also has {few(map(repr, others), 5)}, for which all its features are "
-                "0. Add the categories that are public"
-            )
+            subject = f"data.ranges: column {column!r} also has"
+            effect = "for which all its features are 0. Add the categories that are public"
+            notes.append(Note(f"{subject} {few(map(repr, others), 5)}, {effect}", f"{subject} others, {effect}"))
         return listed, np.append(places, -1)[codes], notes
 
-    def scaled(self, data: Data) -> Data:
+    def scaled(self, data: Data, fills: bool) -> Data:
         """Return the data with each interval mapped to [-1, 1]. Values outside of it are clipped.
 
         The targets of common test and validation sets are not clipped, because that would hide errors of the model.
+        `fills` tells whether the reader has called `with_filled_cells`.
 
         Raises:
             InputError: a name is unknown, or its column has another type.
@@ -112,17 +123,33 @@ class Ranges:
         if intervals:
             data = densified(data, reason="data.ranges: this key")
 
+        by_feature = {numeric[name]: interval for name, interval in intervals.items()}
+        raw = {name: data.features[:, numeric[name]] for name in intervals}
+        raw |= {target: data.labels} if target in self.intervals else {}
+        data = replace(data, notes=(*data.notes, *self._notes_on_clipping(data, raw))).with_fitted(ranges=intervals)
+        if fills:
+            middles = {name: sum(interval) / 2 for name, interval in intervals.items()}
+            data = data.with_fitted(filled={**data.preparation.filled, **middles, **dict.fromkeys(self.categories)})
+
         def with_scaled_columns(records: Data) -> Data:
-            features = records.features.astype(np.float64)
-            for name, interval in intervals.items():
-                features[:, numeric[name]] = _mapped(features[:, numeric[name]], interval).clip(-1, 1)
-            return replace(records, features=features, room=[])
+            return replace(records, features=within_intervals(records.features, by_feature), room=[])
 
         data = replace(data.map_sets(with_scaled_columns), ranged=(*intervals, *self.categories))
         if of_target := self.intervals.get(target):
             data = data.map_sets(lambda records: replace(records, labels=_mapped(records.labels, of_target)))
             data = replace(data, labels=data.labels.clip(-1, 1), ranged=(*data.ranged, target))
+            low, high = of_target
+            data = data.with_fitted(target_shift=(low + high) / 2, target_scale=(high - low) / 2)
         return data
+
+    def _notes_on_clipping(self, data: Data, columns: Mapping[str, NDArray[Any]]) -> list[str]:
+        is_clipped = {name: values != values.clip(*self.interval(name) or ()) for name, values in columns.items()}
+
+        def of(records: slice) -> list[str]:
+            cells = {name: mask[records] for name, mask in is_clipped.items()}
+            return _notes_on_most(cells, "lie outside of data.ranges, and are clipped. Check the units")
+
+        return data.holding.notes(map(of, data.node_ranges().values())) if data.holding else of(slice(None))
 
     def _check_names(self, data: Data, numeric: Collection[str], target: str) -> None:
         """Raise an InputError for an entry that would have no effect. Dropped columns may keep theirs."""
@@ -144,6 +171,17 @@ class Ranges:
 NO_RANGES = Ranges()
 
 
+def _notes_on_most(is_affected: Mapping[str, NDArray[np.bool_]], effect: str) -> list[str]:
+    """Return a note on the columns in which more than half of the cells are affected."""
+    masks = {name: mask for name, mask in is_affected.items() if 2 * mask.sum() > mask.size}
+    if not masks:
+        return []
+    names = few(map(repr, masks))
+    count, total = sum(int(mask.sum()) for mask in masks.values()), sum(mask.size for mask in masks.values())
+    text = f"data: {count} of {total} cells of {names} {effect}"
+    return [Note(text, f"data: most cells of {names} {effect}", amount=count, share=count / total)]
+
+
 def numeric_features(data: Data) -> dict[str, int]:
     """Return the index of each feature that is not one-hot, by name."""
     prefixes = tuple(f"{column}=" for column, _ in data.one_hot)
@@ -151,6 +189,14 @@ def numeric_features(data: Data) -> dict[str, int]:
     return {name: place for place, name in names if name in data.columns or not name.startswith(prefixes)}
 
 
-def _mapped(values: NDArray[Any], interval: Interval) -> NDArray[np.float64]:
+def within_intervals(features: NDArray[Any], intervals: Mapping[int, Sequence[float]]) -> NDArray[np.float64]:
+    """Return a copy of features `[N, d]`, with the intervals of some indices mapped and clipped to [-1, 1]."""
+    features = features.astype(np.float64)
+    for place, interval in intervals.items():
+        features[:, place] = _mapped(features[:, place], interval).clip(-1, 1)
+    return features
+
+
+def _mapped(values: NDArray[Any], interval: Sequence[float]) -> NDArray[np.float64]:
     low, high = interval
     return (2 * values - (low + high)) / (high - low)

@@ -80,7 +80,7 @@ class Synthetic(Source):
             room=room,
             feature_names=tuple(f"a{j}" for j in range(self.dim)),
         )
-        return checked(data, constant="keep")
+        return checked(_as_array(data), constant="keep")
 
 
 def _task_with(class_count: int) -> Task:
@@ -208,7 +208,7 @@ class TeacherNetwork(Source):
         data = Data(
             features=x, labels=y, columns={}, name=self.kind, task="regression", classes=(), feature_names=names
         )
-        return checked(data)
+        return checked(_as_array(data))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -334,4 +334,9 @@ class SyntheticLasso(Source):
             task="regression",
             feature_names=tuple(f"a{j}" for j in range(dim)),
         )
-        return checked(data, constant="keep")
+        return checked(_as_array(data), constant="keep")
+
+
+def _as_array(data: Data) -> Data:
+    """Record that new rows are an array of the generated features."""
+    return data.with_fitted(columns=dict.fromkeys(data.feature_names), array_shape=data.features.shape[1:])

@@ -50,6 +50,7 @@ HASH_ENTRY = ',\n  "sha256": "{}"\n}}\n'  # the end of `run.json` and `study.jso
 MODELS = ("model.npz", "nodes.npy", "best.npy", "frozen.npz", "points.npz")
 CLIENTS = "clients.npz"  # final metrics of each client on its own held-out records
 FRAMES = "frames.npz"  # errors of nodes and traffic of edges
+PREPARATION = "preparation.json"
 PAGE = "report.html"
 TEXTS = "paths_of_texts"  # the entry of stored facts that says where one of `NON_FINITE_TEXTS` really is a text
 # Under these keys, it is always a text. Versions before 0.8.0 rely on them.
@@ -58,7 +59,7 @@ FILES_IN_ROW = (*MODELS, CLIENTS, FRAMES, "queries.parquet", "activity.npz")  # 
 MOST_BYTES_IN_ROW = 1 << 15  # size of these files above which a trial gets a folder, since every reader scans the table
 WRITTEN = (  # what runs and studies write into their folder
     *(RUN, SCENARIO, CHECKPOINT, *MODELS, "study.json", "ledger.jsonl", "metrics.arrows", "metrics.parquet"),
-    *("queries.parquet", "activity.npz", REPLIES, CLIENTS, FRAMES, "trace", "plots"),
+    *("queries.parquet", "activity.npz", REPLIES, CLIENTS, FRAMES, PREPARATION, "trace", "plots"),
 )
 
 

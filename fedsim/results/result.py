@@ -85,6 +85,52 @@ class _Folder:
         """Plot metrics against costs; see `fedsim.plot`."""
         return fedsim.plot(self, metric=metric, **options)
 
+    def model(self, which: Which = "mean") -> torch.nn.Module | NDArray[Any]:
+        """Return a trained model: the `"mean"` of all nodes, a node's (by number or name), or `"best"` (see `keep`).
+
+        For a network, this is its module in evaluation mode. If another script trained a custom class, the module only
+        contains the tensors (`state_dict()`) and cannot compute outputs. For a black box, it is the point in your
+        units, and for other problems the vector x `[dim]`.
+
+        Raises:
+            InputError: the run did not save this model, or this is a study with several reported runs.
+        """
+        from fedsim.results.models import read_model
+
+        run = _only_run(self)
+        return read_model(run.complete_folder, which, trained_in=run.folder)
+
+    def predict(self, rows: Any, which: Which = "mean", *, module: torch.nn.Module | None = None) -> NDArray[Any]:
+        """Return a class, or a number in the units of the target, for each raw row. This needs no training data.
+
+        Args:
+            rows: a DataFrame or a file, whose columns are matched by name. Further columns are ignored. If the training
+                data had no names, give a dense or sparse array.
+            which: the model, as in `model`.
+            module: an instance of the network's class, if another script has trained it.
+
+        Raises:
+            InputError: a column is missing, or has a gap that the run did not fill. Or the problem is no linear problem
+                or network on tables or arrays. An unknown category only gets a warning.
+        """
+        return fedsim.Predictor(_only_run(self), which, module).predict(rows)
+
+    def predict_proba(self, rows: Any, which: Which = "mean", *, module: torch.nn.Module | None = None) -> pd.DataFrame:
+        """Return the probabilities of a classifier, with one column for each class; see `predict`."""
+        return fedsim.Predictor(_only_run(self), which, module).predict_proba(rows)
+
+    def coefficients(self, which: Which = "mean") -> pd.Series | pd.DataFrame:
+        """Return the coefficients of a linear problem in raw units, by column name, and last the `intercept`.
+
+        A category has the name `column=value`. With two classes, they give the log-odds of the class after which the
+        Series is named. `multinomial` gives a frame with one column for each class. With `data.ranges`, they hold
+        within these ranges.
+
+        Raises:
+            InputError: the model is a network, or its rows were scaled to norm 1.
+        """
+        return fedsim.Predictor(_only_run(self), which).coefficients()
+
 
 @dataclass(frozen=True)
 class Result(_Folder):
@@ -336,20 +382,6 @@ class Result(_Folder):
         (row,) = self._table.slice(self.observations - 1).to_pylist()
         return {name: float("nan") if value is None else value for name, value in row.items()}
 
-    def model(self, which: Which = "mean") -> torch.nn.Module | NDArray[Any]:
-        """Return a trained model: the `"mean"` of all nodes, a node's (by number or name), or `"best"` (see `keep`).
-
-        For a network, this is its module in evaluation mode. If another script trained a custom class, the module only
-        contains the tensors (`state_dict()`) and cannot compute outputs. For a black box, it is the point in your
-        units, and for other problems the vector x `[dim]`.
-
-        Raises:
-            InputError: the run did not save this model.
-        """
-        from fedsim.results.models import read_model
-
-        return read_model(self.complete_folder, which, trained_in=self.folder)
-
     @property
     def classes(self) -> list[str]:
         """The names of the classes in the order of the model's outputs. It may be empty if the labels are numbers."""
@@ -568,7 +600,10 @@ def load_run(folder: Folder) -> Result:
     Raises:
         InputError: the folder does not contain exactly one run.
     """
-    results = load(folder)
+    return _only_run(load(folder))
+
+
+def _only_run(results: Any) -> Result:
     if len(results.runs) != 1:
         if results.runs:
             example = f", such as {results.runs[0].folder}"

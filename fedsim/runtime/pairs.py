@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from fedsim.data.holding import holding_of
+from fedsim.data.node_files import names_its_node
 from fedsim.errors import few
 from fedsim.topology.labelled_values import has_labels
 from fedsim.topology.topology import unmatched_names
@@ -42,7 +44,9 @@ def notes_on_pairs(p: Prepared) -> list[str]:
         return []
     nodes = topology.names
 
-    if topology.clients and (unmatched := unmatched_names(topology.clients, nodes, "nodes")):
+    unmatched = topology.clients and unmatched_names(topology.clients, nodes, "nodes")
+    holding = holding_of(p.problem)
+    if topology.clients and unmatched and not (holding and names_its_node(holding)):
         examples = _examples(f"{client} is on {node}" for client, node in zip(topology.clients, nodes, strict=True))
         return [f"clients and nodes have different names, so they are paired by position: {examples}{unmatched}"]
 

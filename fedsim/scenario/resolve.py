@@ -140,6 +140,7 @@ def resolve(
         origin=errors.origin,
         weights=weights,
         sets_timeout="timeout" in written.get("engine", {}),
+        sets_weights=isinstance(merged.get("problem"), Mapping) and "weights" in merged["problem"],
     )
 
 

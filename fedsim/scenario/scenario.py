@@ -78,6 +78,7 @@ class Scenario:
         warnings: sentences about settings that the run has lost, or that other variants have changed.
         reported_as: if the study has a reported axis, the method, the title of its value, and its numbers by key.
         sets_timeout: whether the user has written `engine.timeout`.
+        sets_weights: whether the user has written `problem.weights`.
         original_digest: the digest with which an earlier version started this run. Later versions may add defaults.
         pairs_by_name: False for a run that a version before 0.5.0 started, which paired clients and nodes by position.
         equalises_speeds: False for a run that a version before 0.7.0 started, which had no rule for unequal speeds.
@@ -117,6 +118,7 @@ class Scenario:
     predates_0_8: bool = False
     predates_0_10: bool = False
     sets_timeout: bool = False
+    sets_weights: bool = False
     node_hashes: Mapping[str, str] = field(default_factory=dict)
 
     def __getattr__(self, name: str) -> Any:

@@ -11,6 +11,7 @@ from fedsim.algorithms.own_client import OwnClient
 from fedsim.api.traits import Traits
 from fedsim.columns import column_of, score_in
 from fedsim.components import registry
+from fedsim.data.notes import Note
 from fedsim.data.readers.categories import remarks_on_spellings
 from fedsim.errors import InputError, few
 from fedsim.invariants.own_classes import block_dependence_warning
@@ -18,6 +19,8 @@ from fedsim.problems.build import notes_on_uncovered_preparation
 from fedsim.problems.held_out import records_of
 from fedsim.results.comparison.question import Question
 from fedsim.runtime.advice.advisor import findings_at_start
+from fedsim.runtime.advice.methods import has_advised_nu
+from fedsim.runtime.advice.tables import notes_on_weights
 from fedsim.runtime.build import prepare
 from fedsim.runtime.node_data import notes_on_holding
 from fedsim.runtime.node_numbers import notes_on_numbers
@@ -194,8 +197,9 @@ def notes(prepared: Prepared) -> list[str]:
         *prepared.topology.notes,
         *(prepared.rates.chi.notes if prepared.rates else ()),
         *(prepared.setting.weights.notes if prepared.setting.weights else ()),
-        *prepared.problem.notes,
+        *(str(note) if prepared.setting.privacy is None else Note.of(note).discreet for note in prepared.problem.notes),
         *notes_on_holding(prepared.problem),
+        *notes_on_weights(prepared),
         *_notes_on_spellings(prepared),
         *_notes_on_defaults(prepared),
         *_tuning_on_test_records(prepared),
@@ -209,7 +213,7 @@ def notes(prepared: Prepared) -> list[str]:
     ]
     if prepared.platform is not None and isinstance(prepared.algorithm, OwnClient):
         lines.append(NOTE_ON_CLIENT_TIME)
-    if guarantee is not None and guarantee.void:
+    if guarantee is not None and guarantee.void and not has_advised_nu(prepared):
         failed_assumptions = "; ".join(guarantee.broken)
         lines.append(f"no guarantee: {failed_assumptions}")
     if note_on_processes:

@@ -1,7 +1,8 @@
 """Lets a run that an earlier version has started keep its inputs, so that it can be resumed or computed again.
 
 Before 0.8.0, these are its spanning tree, the bounds of a large graph's constants, and the held-out text and messages
-of experts. A run from before 0.10.0 keeps its reading of files, which matches the columns of router scores by position.
+of experts. A run from before 0.10.0 keeps its reading of files, which matches the columns of router scores by position,
+and takes a listed category such as NA for a missing cell.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ import pytest
 from support.runs import prepared_run
 
 import fedsim
-from fedsim.cli.presenting import export
+from fedsim.cli.models import export
 from fedsim.runtime.node_numbers import notes_on_numbers
 from fedsim.topology.labelled_values import by_node_number, series_as_data
 from fedsim.topology.topology import Topology

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.data.readers.csv_layout import MISSING
 from fedsim.data.readers.csv_table import csv_columns
 from fedsim.errors import InputError
 from fedsim.formats.compressed import opened
@@ -33,8 +35,11 @@ QUOTED_VALUE_OR_COMMENT = re.compile(
 )
 
 
-def arff_columns(path: Path, where: str) -> dict[str, NDArray[Any]]:
-    """Return the columns of an ARFF file. Nominal attributes become text. Error messages begin with `where`."""
+def arff_columns(path: Path, where: str, categories: Mapping[str, Collection[str]]) -> dict[str, NDArray[Any]]:
+    """Return the columns of an ARFF file. Nominal attributes become text. Error messages begin with `where`.
+
+    The known `categories` of a column outrank the markers of missing cells.
+    """
     with opened(path, where) as file:
         text = file.read().decode("utf-8-sig", "replace")
 
@@ -55,7 +60,12 @@ def arff_columns(path: Path, where: str) -> dict[str, NDArray[Any]]:
     if WEIGHT.search(records):
         raise InputError(f"{where}: the records have weights in braces, which fedsim does not use. Remove them.")
     neutral_names = [f"column {number}" for number in range(len(attributes))]
-    table = csv_columns(f"{','.join(neutral_names)}\n{records}".encode(), name=where, header=True, quote='"')
+    names = [quoted_name.strip("'\"").replace("\\'", "'") for quoted_name, _ in attributes]
+    markers = (set(MISSING).intersection(categories.get(name, ())) for name in names)
+    texts = {neutral_name: known for neutral_name, known in zip(neutral_names, markers, strict=True) if known}
+    table = csv_columns(
+        f"{','.join(neutral_names)}\n{records}".encode(), name=where, header=True, quote='"', texts=texts
+    )
     del records  # The text may be large.
     if any(name not in table for name in neutral_names):
         raise InputError(
@@ -63,8 +73,7 @@ def arff_columns(path: Path, where: str) -> dict[str, NDArray[Any]]:
         )
 
     columns = {}
-    for neutral_name, (quoted_name, declared_type) in zip(neutral_names, attributes, strict=True):
-        name = quoted_name.strip("'\"").replace("\\'", "'")
+    for neutral_name, name, (_, declared_type) in zip(neutral_names, names, attributes, strict=True):
         values = table[neutral_name]
         is_nominal = declared_type.startswith("{")
         columns[name] = _as_declared_categories(values, declared_type) if is_nominal else values

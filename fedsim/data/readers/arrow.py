@@ -62,13 +62,17 @@ def frame_columns(frame: Any) -> dict[str, NDArray[Any]]:
     Raises:
         InputError: a column contains values of several types, or two columns have the same name.
     """
+    return arrow_columns(frame_table(frame))
+
+
+def frame_table(frame: Any) -> pyarrow.Table:
+    """Return a pandas frame without its index, with the errors of `frame_columns`."""
     import pyarrow
 
     try:
-        table = pyarrow.Table.from_pandas(frame, preserve_index=False)
+        return pyarrow.Table.from_pandas(frame, preserve_index=False)
     except (pyarrow.ArrowException, ValueError) as error:
         raise InputError(f"data: the frame cannot be read: {'; '.join(map(str, error.args))}") from None
-    return arrow_columns(table)
 
 
 def levels_of_text(column: pyarrow.ChunkedArray) -> tuple[list[str], NDArray[np.integer[Any]]]:
@@ -101,10 +105,10 @@ def _array(column: pyarrow.ChunkedArray) -> NDArray[Any]:
     from pyarrow import types
 
     # Arrow's dictionary type stores categories. Those that are no text are expanded to plain values.
-    if types.is_dictionary(column.type) and not _is_text(column.type.value_type):
+    if types.is_dictionary(column.type) and not is_text(column.type.value_type):
         column = column.cast(column.type.value_type)
     kind = column.type
-    if types.is_dictionary(kind) or _is_text(kind):
+    if types.is_dictionary(kind) or is_text(kind):
         levels, codes = levels_of_text(column)
         # Cells with the same text share one object. The code -1 of a missing cell selects the appended None.
         return np.array([*levels, None], dtype=object)[codes]
@@ -139,7 +143,7 @@ def exceeds_exact_floats(integers: pyarrow.Array | pyarrow.ChunkedArray) -> bool
     return any(value is not None and abs(value) > 2**53 for value in extremes)
 
 
-def _is_text(kind: pyarrow.DataType) -> bool:
+def is_text(kind: pyarrow.DataType) -> bool:
     from pyarrow import types
 
     # The type string_view exists since pyarrow 16.

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedsim.data.notes import Note
 from fedsim.data.readers.csv_layout import DATE
 from fedsim.errors import InputError
 from fedsim.formats.text import two_spellings
@@ -150,17 +151,25 @@ def remarks(key: str, levels: Sequence[str], n_records: int) -> list[str]:
     is_mostly_unique = n_levels >= 4 and 3 * n_levels >= 2 * n_records
     has_many_rare_values = n_levels >= 50 and 5 * n_levels >= n_records
     if is_mostly_unique or has_many_rare_values:
-        return [
-            f"data: text column {key!r} has {n_levels} different values in {n_records} records, and each value"
-            f" becomes an input. If it names records or days, leave it out: data.drop: [{key}]"
-        ]
+        subject = f"data: text column {key!r} has"
+        effect = f"and each value becomes an input. If it names records or days, leave it out: data.drop: [{key}]"
+        text = f"{subject} {n_levels} different values in {n_records} records, {effect}"
+        return [Note(text, f"{subject} many different values, {effect}")]
     return []
 
 
 def remarks_on_spellings(names: Sequence[str], meaning: str) -> list[str]:
     """Return a note if two names differ only in letter case. `meaning` says what they are, such as "classes"."""
     pair = two_spellings(names)
-    return [f"data: {pair[0]!r} and {pair[1]!r} are two {meaning}; write them alike if they are one"] if pair else []
+    if not pair:
+        return []
+    advice = "write them alike if they are one"
+    return [
+        Note(
+            f"data: {pair[0]!r} and {pair[1]!r} are two {meaning}; {advice}",
+            f"data: two {meaning} only differ in letter case; {advice}",
+        )
+    ]
 
 
 def remarks_on_numbers(key: str, levels: Sequence[str], advice_on_codes: str) -> list[str]:
@@ -170,10 +179,10 @@ def remarks_on_numbers(key: str, levels: Sequence[str], advice_on_codes: str) ->
     if 2 * len(words) >= len(levels) or are_long_identifiers:
         return []
     example = words[0] if words else next(level for level in levels if not level.isdecimal())
-    return [
-        f"data: column {key!r} has numbers and text such as {example!r}, so each of its {len(levels)} values is a"
-        f" category. If it has amounts, correct or empty these cells{advice_on_codes}"
-    ]
+    fact = f"data: column {key!r} has numbers and text"
+    advice = f"If it has amounts, correct or empty these cells{advice_on_codes}"
+    text = f"{fact} such as {example!r}, so each of its {len(levels)} values is a category. {advice}"
+    return [Note(text, f"{fact}, so each of its values is a category. {advice}")]
 
 
 def total_row(columns: Mapping[str, NDArray[Any]]) -> list[str]:
@@ -184,7 +193,8 @@ def total_row(columns: Mapping[str, NDArray[Any]]) -> list[str]:
         last = values[-1]
         names_a_total = isinstance(last, str) and TOTAL.fullmatch(last)
         if names_a_total and np.count_nonzero(values == last) == 1:
-            return [f"data: the last record begins with {last!r} and may be a total. If so, delete it from the file"]
+            doubt = "may be a total. If so, delete it from the file"
+            return [Note(f"data: the last record begins with {last!r} and {doubt}", f"data: the last record {doubt}")]
     return []
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import re
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, pairwise
 from typing import Literal
@@ -46,7 +46,8 @@ class Layout:
         separator: character between two cells. A blank means any number of blanks and tabs.
         quote: quotation mark around cells.
         decimal_mark: decimal point or comma.
-        text_places: indices of the columns that stay text.
+        text_places: the columns that stay text, by index, each with the categories that outrank `MISSING`.
+        keeps_empty_rows: whether a row of missing cells is a record.
     """
 
     n_lines_above: int
@@ -54,7 +55,8 @@ class Layout:
     separator: str
     quote: str
     decimal_mark: str
-    text_places: frozenset[int]
+    text_places: Mapping[int, Collection[str]]
+    keeps_empty_rows: bool = False
 
 
 def layout(
@@ -77,7 +79,7 @@ def layout(
         label: column to predict. If the first line contains it, this line is the header.
         drop: columns that are not used as features. They are ignored when the decimal point is detected.
         quote: quotation mark around cells (default: detect it).
-        texts: columns that stay text. They are ignored like those in `drop`.
+        texts: columns that stay text, optionally with their known categories. They are ignored like those in `drop`.
         whole: whether `text` is the complete file.
 
     Raises:
@@ -94,20 +96,21 @@ def layout(
     lines_above_row, rows = _parse_rows(lines, separator, quote, whole)
     names, first_record = _names_and_first_record(file, rows, header, label)
     records = [row for row in rows[first_record:] if len(row) == len(names)]
+    categories = texts if isinstance(texts, Mapping) else dict.fromkeys(texts, ())
     return Layout(
         n_lines_above=lines_above_row[first_record],
         names=names,
         separator=separator,
         quote=quote,
         decimal_mark=_decimal_mark(file, names, records, separator, ignored={*drop, *texts}),
-        text_places=frozenset(place for place, name in enumerate(names) if name.strip() in texts),
+        text_places={place: categories[name.strip()] for place, name in enumerate(names) if name.strip() in texts},
     )
 
 
 def _detect_quote(lines: Sequence[str]) -> str:
     """Return a double quote, unless no line has one, and at least half of them have a cell in single quotes."""
     single_quoted_cell = r"(^|[;\t|,])\s*'[^']*'\s*($|[;\t|,])"
-    n_single_quoted = sum(bool(re.search(single_quoted_cell, line)) for line in lines)
+    n_single_quoted = sum(bool(re.search(single_quoted_cell, line)) for line in lines if "'" in line)
     if 2 * n_single_quoted >= len(lines) and not any('"' in line for line in lines):
         return "'"
     return '"'
@@ -165,7 +168,7 @@ def _parse_rows(
     rows = list[list[str]]()
     for row in reader:
         start_lines.append(reader.line_num)
-        rows.append([cell.strip() for cell in row])
+        rows.append([*map(str.strip, row)])
         if len(rows) == ROWS:
             return start_lines, rows
     # If the text is only the beginning of the file, its last row may end inside a quoted cell. This row is left out,
@@ -200,14 +203,22 @@ def _names_and_first_record(file: str, rows: Rows, header: bool | None, label: s
     if header is None:
         if not _is_header(file, first, below, label, looks_like):
             return numbers_as_names, top
-        # A second header has at least two words, and no value, above columns of numbers or dates.
-        above_values = _cells_above_values(below[0], below[1:]) if len(below) > 1 else []
-        if len(above_values) >= 2 and not any(pattern.fullmatch(cell) for cell, pattern in above_values):
+        if len(below) > 1 and _is_second_header(below[0], below[1:]):
             raise InputError(
                 f"{file}: the table has two header lines ({few(map(repr, first), 5)}; then"
                 f" {few(map(repr, below[0]), 5)}). Keep one line with names of columns."
             )
     return tuple(name.removeprefix("# ") for name in first), top + 1  # `numpy.savetxt` writes the header as a comment.
+
+
+def _is_second_header(row: Sequence[str], below: Rows) -> bool:
+    """Return whether a row has at least two words, and no value, above columns of numbers or dates."""
+    n_words = 0
+    for cell, pattern in _cells_above_values(row, below):
+        if pattern.fullmatch(cell):
+            return False
+        n_words += 1
+    return n_words >= 2
 
 
 def _padded_names(file: str, names: Sequence[str], records: Rows) -> tuple[str, ...]:
@@ -256,7 +267,12 @@ def _kind_of_first_row(first: Sequence[str], below: Rows) -> RowKind:
     """Tell a header from a record, by comparing the cells of the first row with the columns below."""
     if not below:
         return "header"
-    above_values = _cells_above_values(first, below)
+    above_values = []
+    for cell, pattern in _cells_above_values(first, below):
+        # A word above a column of numbers or dates is a name.
+        if not pattern.fullmatch(cell):
+            return "header"
+        above_values.append((cell, pattern))
     columns = zip(first, zip(*below, strict=True), strict=True)
     text_recurs = [cell in column for cell, column in columns if cell and _pattern_of(column) is None]
 
@@ -264,10 +280,6 @@ def _kind_of_first_row(first: Sequence[str], below: Rows) -> RowKind:
     if not above_values:
         is_record = any(text_recurs) and 2 * sum(text_recurs) >= len(text_recurs) and len(below) > 2
         return "record" if is_record else "header"
-
-    # A word above a column of numbers or dates is a name.
-    if not all(pattern.fullmatch(cell) for cell, pattern in above_values):
-        return "header"
 
     # Names rarely occur again in their column, equal each other, or are dates.
     if any(text_recurs) or len(set(first)) < len(first) or any(pattern is DATE for _, pattern in above_values):
@@ -290,10 +302,10 @@ def _kind_of_first_row(first: Sequence[str], below: Rows) -> RowKind:
     return "header" if are_years or are_indices else "ambiguous"
 
 
-def _cells_above_values(row: Sequence[str], below: Rows) -> list[tuple[str, re.Pattern[str]]]:
+def _cells_above_values(row: Sequence[str], below: Rows) -> Iterator[tuple[str, re.Pattern[str]]]:
     """Return the cells of a row that are not missing and stand above numbers or dates, each with that pattern."""
     patterns = map(_pattern_of, zip(*below, strict=True))
-    return [(cell, pattern) for cell, pattern in zip(row, patterns, strict=True) if pattern and cell not in MISSING]
+    return ((cell, pattern) for cell, pattern in zip(row, patterns, strict=True) if pattern and cell not in MISSING)
 
 
 def _pattern_of(column: Sequence[str]) -> re.Pattern[str] | None:
@@ -307,6 +319,9 @@ def _pattern_of(column: Sequence[str]) -> re.Pattern[str] | None:
 
 def _decimal_mark(file: str, names: Sequence[str], records: Rows, separator: str, ignored: Collection[str]) -> str:
     """Return the decimal mark of the columns in which at least 90% of the filled cells look like numbers."""
+    # Without any comma, only a semicolon could make a point ambiguous.
+    if separator != ";" and not any("," in "".join(row) for row in records):
+        return "."
     columns = dict[str, list[str]]()
     for name, cells in zip(names, zip(*records, strict=True), strict=False):
         present = [cell for cell in cells if cell not in MISSING]

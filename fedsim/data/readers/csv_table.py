@@ -9,7 +9,7 @@ import sys
 import unicodedata
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -20,7 +20,7 @@ import pyarrow.csv
 from numpy.typing import NDArray
 
 from fedsim.data.missing import missing_cells
-from fedsim.data.readers.arrow import levels_of_text, named_columns
+from fedsim.data.readers.arrow import is_text, levels_of_text, named_columns
 from fedsim.data.readers.columns import Columns, Matrix, in_one_pass
 from fedsim.data.readers.csv_layout import MISSING, Layout, layout
 from fedsim.errors import InputError, quoted
@@ -52,6 +52,7 @@ def csv_columns(
     drop: Collection[str] = (),
     quote: str = "",
     texts: Collection[str] = (),
+    keeps_empty_rows: bool = False,
 ) -> dict[str, NDArray[Any]]:
     """Return the columns of a text table by name, each as an array `[N]`.
 
@@ -68,7 +69,9 @@ def csv_columns(
         label: name or number of the column to predict. It helps to detect the header.
         drop: columns that are not used as features. They are returned too, but do not decide the decimal mark.
         quote: quotation mark around cells (default: detect it).
-        texts: columns that stay text, even if they look like numbers or dates.
+        texts: columns that stay text, even if they look like numbers or dates. A mapping also gives known categories
+            of each, which count even if they look like a missing cell, as NA does.
+        keeps_empty_rows: whether a row of missing cells is a record. A blank line never is.
 
     Raises:
         InputError: the file is not a table, its layout is ambiguous, or two columns have the same name.
@@ -83,6 +86,7 @@ def csv_columns(
             form = layout(
                 name, text, header=header, label=label, drop=drop, quote=quote, texts=texts, whole=is_whole_file
             )
+            form = replace(form, keeps_empty_rows=keeps_empty_rows)
             if any("\N{REPLACEMENT CHARACTER}" in title for title in form.names):
                 raise InputError(
                     f"{name}: names of columns are not in UTF-8. Save the file as such (of Excel: CSV UTF-8)."
@@ -125,7 +129,7 @@ def _read_by_pandas(file: BinaryIO, form: Layout) -> dict[str, NDArray[Any]]:
         quotechar=form.quote,
         decimal=form.decimal_mark,
         dtype=dict.fromkeys(form.text_places, object),
-        na_values=list(MISSING),
+        na_values={place: set(MISSING).difference(form.text_places.get(place, ())) for place in range(len(form.names))},
         keep_default_na=False,
         **precision,
     )
@@ -230,7 +234,8 @@ class _ArrowReader:
         )
         conversion = pyarrow.csv.ConvertOptions(
             null_values=MISSING,
-            strings_can_be_null=True,
+            # Arrow has one list for all columns. `cleaned_text` also finds the missing texts.
+            strings_can_be_null=all(map(set(MISSING).isdisjoint, form.text_places.values())),
             decimal_point=form.decimal_mark,
             column_types=types | {str(place): pyarrow.string() for place in form.text_places},
             include_columns=only,
@@ -270,12 +275,12 @@ def _cleaned_columns(columns: list[Any], matrix: Matrix | None, form: Layout) ->
         if isinstance(column, pyarrow.ChunkedArray):  # The others are views of the matrix.
             is_empty = column.null_count == len(column)
             if pyarrow.types.is_string(column.type) or pyarrow.types.is_dictionary(column.type):
-                columns[place] = _text_or_numbers(column, form.decimal_mark, stays_text=place in form.text_places)
+                columns[place] = cleaned_text(column, form.decimal_mark, form.text_places.get(place))
                 is_empty = not names[place] and missing_cells(columns[place]).all()  # Trimming may leave nothing.
         if names[place] or not is_empty:
             kept.append(place)
     arrays = named_columns([names[place] for place in kept], [columns[place] for place in kept])
-    if not arrays:
+    if not arrays or form.keeps_empty_rows:
         return arrays
 
     is_empty_row = np.ones(len(next(iter(arrays.values()))), bool)
@@ -287,11 +292,16 @@ def _cleaned_columns(columns: list[Any], matrix: Matrix | None, form: Layout) ->
     return {name: values[~is_empty_row] for name, values in arrays.items()}
 
 
-def _text_or_numbers(column: pyarrow.ChunkedArray, decimal_mark: str, stays_text: bool) -> NDArray[Any]:
+def cleaned_text(column: pyarrow.ChunkedArray, decimal_mark: str, categories: Collection[str] | None) -> Any:
     """Return a text column without blanks around its cells, or as numbers if all filled cells are numbers.
 
-    The numbers are integers if all are whole and none is missing, and otherwise floats.
+    The numbers are integers if all are whole and none is missing, and otherwise floats. With known `categories`, the
+    column stays text, and these keep their spelling. A column without text is returned as it is.
     """
+    if not is_text(column.type.value_type if pyarrow.types.is_dictionary(column.type) else column.type):
+        return column
+    stays_text = categories is not None
+    known = set(categories or ())
     # Only the distinct texts are converted. The code -1 of a missing cell selects the value that is appended to them.
     levels, codes = levels_of_text(column)
     texts = [(text if text.isascii() else unicodedata.normalize("NFC", text)).strip() for text in levels]
@@ -302,7 +312,9 @@ def _text_or_numbers(column: pyarrow.ChunkedArray, decimal_mark: str, stays_text
             break
         numbers.append(number)
     if len(numbers) < len(texts) or np.isnan(numbers).all():
-        return np.array([*(None if text in MISSING else text for text in texts), None], dtype=object)[codes]
+        texts = [level if level in known else text for level, text in zip(levels, texts, strict=True)]
+        markers = set(MISSING) - known
+        return np.array([*(None if text in markers else text for text in texts), None], dtype=object)[codes]
 
     values = np.array([*numbers, np.nan])[codes]
     exact_integer = rf"[-+−]?\d{{1,{EXACT_DIGITS}}}"

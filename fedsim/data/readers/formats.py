@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import json
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -25,6 +25,7 @@ from fedsim.formats.spreadsheets import first_sheet
 
 Columns = dict[str, NDArray[Any]]
 
+JSON = (".json", ".jsonl", ".ndjson")
 EXCEL = (".xlsx", ".xls", ".xlsm", ".xlsb", ".ods")
 FRAMES: dict[str, tuple[str, dict[str, Any]]] = {
     ".dta": ("read_stata", {}),
@@ -58,7 +59,13 @@ CONVERSIONS = {
 
 
 def table_columns(
-    path: Path, *, header: bool | None = None, label: str = "", drop: Collection[str] = (), texts: Collection[str] = ()
+    path: Path,
+    *,
+    header: bool | None = None,
+    label: str = "",
+    drop: Collection[str] = (),
+    texts: Collection[str] = (),
+    keeps_empty_rows: bool = False,
 ) -> Columns:
     """Return the columns of a table in the form that `encode` expects.
 
@@ -70,22 +77,21 @@ def table_columns(
         label: see `csv_columns`.
         drop: see `csv_columns`.
         texts: see `csv_columns`. Formats that store the types of their columns ignore it.
+        keeps_empty_rows: see `csv_columns`.
 
     Raises:
         InputError: the table cannot be read. If a command can convert it, the message contains this command.
     """
-    # The ending of `table.CSV.gz` is `.csv`.
-    suffixes = [suffix.lower() for suffix in path.suffixes]
-    ending = next((suffix for suffix in reversed(suffixes) if suffix not in COMPRESSION_SUFFIXES), "")
+    ending = ending_of(path)
     where = f"data.file: {path}"
     _refuse_other_formats(path, ending, where)
 
-    if ending in (".json", ".jsonl", ".ndjson"):
+    if ending in JSON:
         return _of_json(path, where, lines=ending != ".json")
     if ending == ".npy":
         return _of_array(path, where)
     if ending == ".arff":
-        return arff_columns(path, where)
+        return arff_columns(path, where, texts if isinstance(texts, Mapping) else {})
     if ending in ARROW:
         return read_by_arrow(path, ending, (label, *drop, *texts))
     if ending in FRAMES:
@@ -93,12 +99,41 @@ def table_columns(
         if ending == ".dta" and frame.columns[0] == "index":
             frame = _without_row_numbers(frame)
         return frame_columns(frame.rename(columns=str))
+    source: Path | bytes = path
     if ending in EXCEL:
         # Excel sheets may have titles and empty rows, which the CSV reader handles.
         rows = _read_by_pandas(path, ending, where)
-        content = rows.to_csv(index=False, header=False).encode()
-        return csv_columns(content, name=where, header=header, label=label, drop=drop, texts=texts)
-    return csv_columns(path, header=header, label=label, drop=drop, texts=texts)
+        source = rows.to_csv(index=False, header=False).encode()
+    return csv_columns(
+        source, name=where, header=header, label=label, drop=drop, texts=texts, keeps_empty_rows=keeps_empty_rows
+    )
+
+
+def has_markers(ending: str) -> bool:
+    """Return whether `table_columns` reads texts such as NA in this format as missing cells."""
+    return ending not in (*JSON, ".npy", *ARROW, *FRAMES)
+
+
+def index_columns(path: Path, ending: str) -> list[str]:
+    """Return the columns of an uncompressed Parquet or Feather file that were the index of a pandas frame."""
+    if ARROW.get(ending) not in ("parquet", "feather"):
+        return []
+    try:
+        with pyarrow.OSFile(str(path)) as file:
+            is_parquet = ending == ".parquet"
+            schema = (
+                import_module("pyarrow.parquet").read_schema(file) if is_parquet else pyarrow.ipc.open_file(file).schema
+            )
+    except pyarrow.ArrowInvalid:
+        return []
+    # A range of row numbers is stored as a dictionary, and has no column.
+    return [name for name in (schema.pandas_metadata or {}).get("index_columns", ()) if isinstance(name, str)]
+
+
+def ending_of(path: Path) -> str:
+    """Return `.csv` for `table.CSV.gz`."""
+    suffixes = [suffix.lower() for suffix in path.suffixes]
+    return next((suffix for suffix in reversed(suffixes) if suffix not in COMPRESSION_SUFFIXES), "")
 
 
 def read_by_arrow(path: Path, ending: str, non_features: Collection[str] = ()) -> Columns:

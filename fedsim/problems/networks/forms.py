@@ -8,6 +8,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from itertools import compress
 from typing import Any, NamedTuple
 
@@ -23,12 +24,13 @@ from fedsim.errors import InputError, few
 from fedsim.problems.networks.classes import Classes, Predict, classes_of
 from fedsim.problems.networks.feeds import AsGiven, Collate, Converted, Feed, LabelForm
 from fedsim.problems.networks.layout import evaluating
-from fedsim.problems.networks.losses import FAILURES, OF_MODEL, Loss, check_output_width, mean_square
+from fedsim.problems.networks.losses import FAILURES, OF_MODEL, Loss, check_output_width, cross_entropy, mean_square
 from fedsim.problems.networks.objective import settle_loss
 from fedsim.problems.networks.proof import why_unproved
 from fedsim.problems.networks.reader import Reader, accepted_by
 from fedsim.problems.networks.steps import CustomStep, DefaultStep, Step
 from fedsim.problems.networks.tasks import TASK_BY_NAME, Task
+from fedsim.problems.outputs import Outputs, as_labels
 from fedsim.system.modules import copied
 
 CPU = torch.device("cpu")
@@ -36,6 +38,8 @@ EVALUATION_BATCH = 256
 N_SUFFICIENT_LABELS = 1 << 20  # labels among which a padding label is sought
 N_TRIAL_RECORDS = 4  # records on which the model is tried before a run; a smaller data set repeats its records
 BINARY = torch.nn.BCELoss, torch.nn.BCEWithLogitsLoss, F.binary_cross_entropy, F.binary_cross_entropy_with_logits
+# The softmax leaves the log-probabilities of `nll_loss` as they are.
+SOFTMAX = cross_entropy, torch.nn.CrossEntropyLoss, F.cross_entropy, torch.nn.NLLLoss, F.nll_loss
 
 
 class Custom(NamedTuple):
@@ -80,6 +84,10 @@ class Form(ABC):
     def evaluation_size(self, fitting: int) -> int:
         """Return the batch size for metrics. `fitting` is the number of records that fit into the memory of a call."""
         return EVALUATION_BATCH
+
+    def described_outputs(self) -> Outputs:
+        """Return the meaning of the model's outputs for predictions."""
+        return Outputs(obstacle="only the custom step knows how to call this model")
 
     def _create_lazy_layers(self, model: torch.nn.Module, call: Callable[[], Any]) -> None:
         """Give lazy layers their sizes by `call`, which runs the model once."""
@@ -202,6 +210,27 @@ class ShortForm(Form):
     def evaluation_size(self, fitting: int) -> int:
         return max(EVALUATION_BATCH, fitting)
 
+    def described_outputs(self) -> Outputs:
+        data, task, rule = self._data, self.task, self.task.rule
+        function = None if self._loss.is_computed_by_model else self._loss.function
+        has_real_features = isinstance(data.features, np.ndarray) and data.features.dtype.kind == "f"
+        outputs = Outputs(
+            label_shape=() if task.prepare_for_scores is _with_class_numbers else data.labels.shape[1:],
+            input_shape=tuple(data.features.shape[1:]),
+            takes_integers=data.preparation.array_type == "whole" and not has_real_features,
+        )
+        if rule and rule.predict:
+            return replace(outputs, obstacle="the function of problem.predict decides the classes, and is not stored")
+        is_binary = _is_binary_cross_entropy(function)
+        if rule and (is_binary or self.class_names or not task.predicts_numbers):
+            if is_binary or function in SOFTMAX or type(function) in SOFTMAX:
+                outputs = replace(outputs, scores="probabilities" if rule.threshold else "logits")
+            return replace(outputs, classes=as_labels(self.class_names, data), axis=rule.axis, threshold=rule.threshold)
+        if self.class_names or not self._has_one_output_per_label:
+            return replace(outputs, obstacle="the outputs are neither scores of the classes nor the labels' values")
+        is_mean_square = function in (mean_square, F.mse_loss) or type(function) is torch.nn.MSELoss
+        return replace(outputs, has_squared_loss=is_mean_square and self._loss.is_mean)
+
     def _reader(self, model: torch.nn.Module) -> Reader:
         return Reader(model, self._input_names, self._mixed_precision)
 
@@ -294,6 +323,7 @@ class ShortForm(Form):
         user's function from outputs to classes.
         """
         has_one_output_per_label = isinstance(output, torch.Tensor) and output.numel() == labels.numel()
+        self._has_one_output_per_label = has_one_output_per_label
         are_floats = labels.is_floating_point()
         are_binary = has_one_output_per_label and self._holds_on_all_ranks(
             ((all_labels == 0) | (all_labels == 1) | (all_labels == self._loss.ignored)).all()

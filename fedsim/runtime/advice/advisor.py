@@ -9,10 +9,12 @@ from weakref import WeakKeyDictionary
 from fedsim.algorithms.dadao import DADAO
 from fedsim.data.files import FileSource
 from fedsim.errors import InputError
+from fedsim.problems.build import OnArrays
 from fedsim.results.advice import Finding, overrides_of
 from fedsim.runtime.advice import methods
+from fedsim.runtime.advice.outcome import Approach, constant_scores, is_judged
 from fedsim.runtime.advice.private import private_findings
-from fedsim.runtime.advice.tables import NORMALISE, Table, table_of
+from fedsim.runtime.advice.tables import BIAS, NORMALISE, PENALISE_BIAS, TARGET, Table, table_of
 from fedsim.runtime.build import prepare_problem
 from fedsim.scenario.load import load_study
 
@@ -48,15 +50,18 @@ def findings_for(p: Prepared, missing: Collection[str], has_failed: bool = False
         of_table = [*table.identifiers(), *of_table]
     if not of_table and not missing:
         return [] if is_swept else _unstable_step(p, table)
+    overrides = overrides_of(of_table)
     if p.scenario.provided.problem is not None:  # Overrides cannot change an object.
         place = "in the dictionary of the problem, which takes the keys of its data as (X, y, {...})"
         of_table = [Finding(f"{finding} {place}", {}) for finding in of_table]
-    overrides = overrides_of(of_table)
+    if is_swept and not p.problem.has_composite:
+        return of_table
     try:
         L, mu = _constants_after(p, table, overrides)
     except InputError:  # For example, a composite term has a value for each feature, and so allows no intercept.
         of_table, overrides, L, mu = [], {}, p.setting.L, p.setting.mu
-    return of_table if is_swept else [*of_table, *methods.fitted(p, L, mu, missing, NORMALISE in overrides)]
+    is_rescaled = NORMALISE in overrides or TARGET in overrides
+    return of_table if is_swept else [*of_table, *methods.fitted(p, L, mu, missing, is_rescaled)]
 
 
 def _constants_after(
@@ -70,10 +75,21 @@ def _constants_after(
         # The trace bounds the largest eigenvalue, and a standardised column or an intercept adds 1 to it.
         L = table.curvature * d + getattr(table.options, "l2", 0) if NORMALISE in overrides else p.setting.L or 0
         return L + table.curvature, None
-    scenario = p.scenario
-    (changed,) = load_study({**scenario.content(), **scenario.given}, overrides=overrides, base=scenario.base).runs
-    _, _, problem = prepare_problem(changed, {})
-    return problem.largest_L, problem.smallest_mu
+
+    def of_changed_problem() -> tuple[float | None, float | None]:
+        scenario, source = p.scenario, table.options.data
+        if isinstance(arrays := scenario.provided.problem, OnArrays):
+            keys = {"penalise_bias": False} if PENALISE_BIAS in overrides else {}
+            arrays = arrays.rescaled(
+                overrides.get(NORMALISE, source.normalise), BIAS in overrides or source.bias, **keys
+            )
+            problem = arrays.problem(p.topology.n, scenario.data_seed, scenario.base, scenario.weights)
+        else:
+            study = load_study({**scenario.content(), **scenario.given}, overrides=overrides, base=scenario.base)
+            _, _, problem = prepare_problem(study.runs[0], {})
+        return problem.largest_L, problem.smallest_mu
+
+    return table.once(repr(overrides), of_changed_problem)
 
 
 def _unstable_step(p: Prepared, table: Table | None) -> list[Finding]:
@@ -101,11 +117,16 @@ class Advisor:
 
     Attributes:
         at_start: the findings before the run. A trial of a tuning has none, since its study has reported them.
+        facts: the entry of `run.json` with the test score of a constant, if the run has one.
+        approach: needs the observations of a run that is compared with its optimum, and is otherwise None.
     """
 
     def __init__(self, p: Prepared) -> None:
         self._prepared = p
         self.at_start = [] if p.scenario.is_tuning else findings_at_start(p)
+        has_yardsticks = is_judged(p)
+        self.facts = {"constant": scores} if has_yardsticks and (scores := constant_scores(p)) else {}
+        self.approach = Approach(p) if has_yardsticks and Approach.applies_to(p) else None
 
     def after_growth(self, metric: str, has_overflowed: bool) -> list[Finding]:
         """Return the findings for a run whose metric has clearly grown."""
@@ -140,7 +161,7 @@ class Advisor:
                 if is_raw or (step and L and step > 2 / L):
                     return self.after_growth("loss", has_overflowed=False)
                 return self._overshooting_start()
-        return methods.slow_biases(p, values)
+        return self.approach.findings() if self.approach else methods.slow_biases(p, values)
 
     def _overshooting_start(self) -> list[Finding]:
         algorithm = self._prepared.algorithm

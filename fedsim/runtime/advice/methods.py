@@ -11,20 +11,26 @@ from typing import TYPE_CHECKING, Any
 from fedsim.algorithms.dadao import DADAO, slowdown
 from fedsim.algorithms.spaces import keys_of, space_of, step_key
 from fedsim.api.search import Around, Scales, Space
+from fedsim.api.step_sizes import Schedule
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.compression.compressors import Compressor
 from fedsim.data.holding import holding_of
 from fedsim.errors import InputError
 from fedsim.results.advice import Finding, rounded
+from fedsim.runtime.advice.tables import table_of
 from fedsim.runtime.pacing import pacing_warnings, ratio_of, rule_of, warnings_on_links
 from fedsim.scenario.combinations import reason_for_no_mixing
 from fedsim.scenario.learning_rate import LR, has_key
+from fedsim.scenario.provided_objects import plain_section
+from fedsim.system.authors import is_of_fedsim
 
 if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
 
 STEP_TIMES_L = 0.5  # Tracking, compression and unequal nodes are not always stable at 1/L.
 TRIALS = 12  # of a suggested tuning
+# A larger step saturates a perceptron. It may then be right on a few validation records, and sure of its other errors.
+LARGEST_STEP = 2.0
 NU_OVER_L = 0.01
 LOCAL_START = {"algorithm.init": "local"}
 
@@ -34,17 +40,27 @@ def as_given(p: Prepared) -> Any:
     return p.scenario.provided.algorithm or p.scenario.components["algorithm"]
 
 
+def _step_key(cls: type) -> str | None:
+    """Return the key of a method's step size. A custom method may have a plain `eta: float`, as the guide does."""
+    return step_key(cls) or ("eta" if "eta" in keys_of(cls) and not is_of_fedsim(cls) else None)
+
+
+def _setting_of_step(algorithm: Any) -> Any:
+    names = (_step_key(type(algorithm)) or "").split(".")
+    return reduce(lambda owner, name: getattr(owner, name, None), names, algorithm)
+
+
 def step_of(algorithm: Any) -> float | None:
     """Return the main step size of a method, if it is a number."""
-    names = (step_key(type(algorithm)) or "").split(".")
-    step = reduce(lambda owner, name: getattr(owner, name, None), names, algorithm)
+    step = _setting_of_step(algorithm)
     return float(step) if isinstance(step, int | float) else None
 
 
 def name_of_step(p: Prepared) -> str:
     """Return the key by which the user has set the step size. Overrides must not have both of its names."""
-    key = step_key(type(p.algorithm)) or ""
-    return f"algorithm.{key}" if has_key(p.scenario.algorithm, key) and not p.scenario.origin.overrides_lr else LR
+    key = _step_key(type(p.algorithm)) or ""
+    is_written = has_key(p.scenario.algorithm, key) and not p.scenario.origin.overrides_lr
+    return f"algorithm.{key}" if is_written or (key and not step_key(type(p.algorithm))) else LR
 
 
 def suitable_step(p: Prepared, L: float | None) -> float | None:
@@ -52,7 +68,9 @@ def suitable_step(p: Prepared, L: float | None) -> float | None:
     optimiser = getattr(p.algorithm, "optimiser", None)
     if not L or not p.problem.has_gradient or getattr(optimiser, "kind", "sgd") != "sgd":
         return None
-    axis = _space(p, Scales(L)).get(step_key(type(p.algorithm)) or "")
+    key = _step_key(type(p.algorithm))
+    is_undeclared = key != step_key(type(p.algorithm))
+    axis = _space(p, Scales(L)).get(key or "", Around(1 / L) if is_undeclared else None)
     if not isinstance(axis, Around) or axis.start != 1 / L:
         return None
     momentum = getattr(optimiser, "momentum", 0.0)
@@ -71,7 +89,12 @@ def tuning(p: Prepared, start: float, metric: str = "") -> dict[str, Any]:
     """Return the overrides that search for the step size with the best final value of a metric, by default the loss."""
     recorded = p.scenario.record.get("metrics") or list(p.algorithm_metrics() or ()) or ["loss"]
     metric = "loss" if "loss" in recorded else metric or recorded[0]
-    return {f"sweep.{name_of_step(p)}": {"around": rounded(start)}, "select.metric": metric, "select.trials": TRIALS}
+    table = table_of(p) if p.setting.privacy is None else None
+    of_network = table.validation() if table else {}
+    axis = {"around": rounded(start)}
+    if of_network:
+        axis = {"around": min(rounded(start), LARGEST_STEP), "high": LARGEST_STEP}
+    return {f"sweep.{name_of_step(p)}": axis, "select.metric": metric, "select.trials": TRIALS, **of_network}
 
 
 def _may_lack_files(p: Prepared) -> bool:
@@ -90,12 +113,14 @@ def fitted(
 
     findings = []
     given, step = step_of(algorithm), suitable_step(p, L)
-    if L and step and (LR in missing or (given and (is_rescaled or given > 2 / L))):
+    setting = _setting_of_step(algorithm)
+    is_outdated = is_rescaled and setting not in (None, "auto")
+    if L and step and (LR in missing or is_outdated or (given and given > 2 / L)):
         cause = f"the step size follows from L = {L:.3g}{' of the scaled columns' if is_rescaled else ''}"
-        findings += [Finding(cause, {name_of_step(p): step}), *lazy_mixing(p)]
-    elif LR in missing and _may_lack_files(p):
+        findings += [Finding(cause, {name_of_step(p): _starting_at(step, setting)}), *lazy_mixing(p)]
+    elif (LR in missing or is_outdated) and _may_lack_files(p):
         findings.append(Finding("no known constant gives the step size, so try several", {name_of_step(p): 0.01}))
-    elif LR in missing:
+    elif LR in missing or is_outdated:
         findings.append(Finding("no known constant gives the step size, so it needs a tuning", tuning(p, 0.1)))
     if L:
         space = _space(p, Scales(L, mu or NU_OVER_L * L))
@@ -105,15 +130,43 @@ def fitted(
     return findings
 
 
+def _starting_at(step: float, old: Any) -> Any:
+    """Return a step size, or the section of the old schedule after scaling it to this first step."""
+    if not isinstance(old, Schedule):
+        return step
+    section = plain_section(old)
+    del section["first"]
+    if "to" in section:
+        section["to"] = rounded(section["to"] * step / old.first)
+    return section | {"from": step}
+
+
+def _decay_of_bound(p: Prepared, L: float, mu: float | None) -> tuple[float, float]:
+    """Return kappa and a decay, such that DADAO's Theorem 4 bounds the final error by about `4 kappa^2 exp(-decay)`."""
+    if not mu:
+        return math.inf, 0.0
+    return L / mu, p.scenario.horizon / (8 * math.sqrt(2 * L / mu) * slowdown(p.setting))
+
+
+def _needs_larger_nu(kappa: float, decay: float) -> bool:
+    return decay < 3 and kappa > 1 / NU_OVER_L
+
+
+def has_advised_nu(p: Prepared) -> bool:
+    """Return whether DADAO only leaves its theory by `nu`, in a run for which the default would guarantee nothing."""
+    algorithm = as_given(p)
+    if not (isinstance(algorithm, DADAO) and algorithm.batch is None and _replaced_autos(p) == ["nu"] and p.setting.L):
+        return False
+    return _needs_larger_nu(*_decay_of_bound(p, p.setting.L, p.setting.mu))
+
+
 def _fitted_dadao(p: Prepared, L: float | None, mu: float | None, missing: Collection[str]) -> list[Finding]:
     algorithm = as_given(p)
     if not L:
         return []
-    # The bound of Theorem 4 is about `4 kappa^2 exp(-decay)`.
-    kappa = L / mu if mu else math.inf
-    decay = p.scenario.horizon / (8 * math.sqrt(2 * kappa) * slowdown(p.setting)) if mu else 0.0
+    kappa, decay = _decay_of_bound(p, L, mu)
     overrides: dict[str, Any] = {}
-    if "algorithm.nu" in missing or (algorithm.nu == "auto" and decay < 3 and kappa > 1 / NU_OVER_L):
+    if "algorithm.nu" in missing or (algorithm.nu == "auto" and _needs_larger_nu(kappa, decay)):
         overrides["algorithm.nu"] = rounded(NU_OVER_L * L)
     if algorithm.init == "auto" and p.setting.common_start and decay < 2 * math.log(2 * kappa):
         overrides |= LOCAL_START
@@ -160,7 +213,7 @@ def causes_of_divergence(p: Prepared, metric: str) -> list[Finding]:
     of_mixing = unstable_mixing(p)
     step, L = step_of(p.algorithm), public_L(p)
     if not step:
-        of_schedule = [Finding("try a schedule with smaller steps", {})] if step_key(type(p.algorithm)) else []
+        of_schedule = [Finding("try a schedule with smaller steps", {})] if _step_key(type(p.algorithm)) else []
         return [*of_speeds, *of_mixing, *of_schedule]
     key, suitable = name_of_step(p), suitable_step(p, L)
     if (automatic := _automatic_step(p)) and automatic < step:
@@ -184,7 +237,7 @@ def coarse_compressor(p: Prepared) -> list[Finding]:
         return []
     quality = compress.quality(p.setting.tensor_sizes)._asdict()
     constants = ", ".join(f"{name} = {value:.3g}" for name, value in quality.items() if value is not None)
-    overrides = {f"algorithm.{key}": "auto" for key in _replaced_autos(p) if key != step_key(type(p.algorithm))}
+    overrides = {f"algorithm.{key}": "auto" for key in _replaced_autos(p) if key != _step_key(type(p.algorithm))}
     return [Finding(f"the compressor may be too coarse: {compress.kind} with {constants}", overrides)]
 
 
@@ -213,7 +266,7 @@ def _unsuitable_constants(p: Prepared) -> list[Finding]:
 def _automatic_step(p: Prepared) -> float | None:
     """Return the step size that `auto` would give, if this is the default."""
     algorithm = as_given(p)
-    key = step_key(type(algorithm)) or ""
+    key = _step_key(type(algorithm)) or ""
     if getattr(keys_of(type(algorithm)).get(key), "default", None) == "auto":
         with suppress(InputError):  # Theory may need a constant that is unknown for this problem.
             return step_of(algorithm.derived(**{key: "auto"}).scheduled(p.algorithm._rounds_planned, p.setting))

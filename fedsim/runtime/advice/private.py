@@ -29,43 +29,51 @@ def private_findings(p: Prepared, table: Table | None, missing: Collection[str],
     """Return the public ranges that a table lacks, and a step size and radii for rows within such ranges."""
     if table is None:
         return fitted(p, public_L(p), None, missing, is_rescaled=False) if missing else []
+    numeric = [name for name in numeric_features(table.data) if not (table.options.data.bias and name == "bias")]
+    of_ranges = _missing_ranges(table, numeric)
+    overrides = table.free_intercept()
+    of_intercept = [Finding("the model has no intercept", overrides)] if BIAS in overrides else []
+    of_method = _keys_of_method(p, table, len(numeric), missing, renews_all=bool(of_ranges) or has_failed)
+    return [*of_ranges, *of_intercept, *of_method]
+
+
+def _missing_ranges(table: Table, numeric: list[str]) -> list[Finding]:
+    """Return a finding unless public values scale all columns."""
     data, source = table.data, table.options.data
-    numeric = [name for name in numeric_features(data) if not (source.bias and name == "bias")]
-    categories = dict(data.one_hot)
-    has_unit_rows = source.normalise == "rows"
-    columns = [*(() if has_unit_rows else numeric), *categories]
+    columns = [*(() if source.normalise == "rows" else numeric), *dict(data.one_hot)]
     if data.task == "regression":
         columns.append(data.label or UNNAMED_TARGET)
     unranged = [name for name in columns if name not in data.ranged]
     is_scaled_by_records = source.normalise in ("columns", "both") or source.target == "max"
+    if not (unranged or is_scaled_by_records):
+        return []
 
-    findings = []
-    if unranged or is_scaled_by_records:
-        if len(unranged) > MOST_LISTED_COLUMNS:
-            unranged = [OTHER_COLUMNS, *(name for name in unranged if name not in numeric)]
-        overrides: dict[str, Any] = {RANGES: {**(source.ranges or {}), **{name: [] for name in unranged}}}
-        overrides |= {NORMALISE: "none"} if source.normalise in ("columns", "both") else {}
-        overrides |= {"problem.data.target": "given"} if source.target == "max" else {}
-        cause = "a private run needs a scaling by public values"
-        cause += ". Fill each [] with [smallest, largest], or with the categories" if unranged else ""
-        findings.append(Finding(cause, overrides))
-    renews_all = bool(findings) or has_failed
-    if BIAS in (overrides := table.free_intercept()):
-        findings.append(Finding("the model has no intercept", overrides))
+    if len(unranged) > MOST_LISTED_COLUMNS:
+        unranged = [OTHER_COLUMNS, *(name for name in unranged if name not in numeric)]
+    overrides: dict[str, Any] = {RANGES: {**(source.ranges or {}), **{name: [] for name in unranged}}}
+    overrides |= {NORMALISE: "none"} if source.normalise in ("columns", "both") else {}
+    overrides |= {"problem.data.target": "given"} if source.target == "max" else {}
+    cause = "a private run needs a scaling by public values"
+    cause += ". Fill each [] with [smallest, largest], or with the categories" if unranged else ""
+    return [Finding(cause, overrides)]
 
+
+def _keys_of_method(
+    p: Prepared, table: Table, n_numeric: int, missing: Collection[str], renews_all: bool
+) -> list[Finding]:
+    """Return the step size and the radii for rows within public ranges: all of them, or the missing ones."""
+    data = table.data
     # Each column and the intercept add at most 1 to the squared norm of a row.
-    squared_norm = 1 + (1 if has_unit_rows else len(numeric) + len(categories))
+    squared_norm = 1 + (1 if table.options.data.normalise == "rows" else n_numeric + len(data.one_hot))
     L = table.curvature and table.curvature * squared_norm + getattr(table.options, "l2", 0)
     if not L or not suitable_step(p, L):
-        return [*findings, *fitted(p, None, None, missing, is_rescaled=False)]
-    sizes = [count if name in data.ranged else ASSUMED_CATEGORIES for name, count in categories.items()]
-    dim = (1 + len(numeric) + sum(sizes)) * (p.problem.dim // data.features.shape[1])
+        return fitted(p, None, None, missing, is_rescaled=False)
+    sizes = [count if name in data.ranged else ASSUMED_CATEGORIES for name, count in data.one_hot]
+    dim = (1 + n_numeric + sum(sizes)) * (p.problem.dim // data.features.shape[1])
     values = _step_and_radii(p, L, math.sqrt(squared_norm), dim, is_regression=not data.classes)
-    if values := {key: value for key, value in values.items() if renews_all or key in missing}:
-        values = {name_of_step(p) if key == LR else key: value for key, value in values.items()}
-        cause = f"scaled rows have a norm of at most {math.sqrt(squared_norm):.3g}, so L is at most {L:.3g}"
-        findings += [Finding(cause, values), *lazy_mixing(p)]
-    return findings
+    values = {name_of_step(p) if key == LR else key: values[key] for key in values if renews_all or key in missing}
+    cause = f"scaled rows have a norm of at most {math.sqrt(squared_norm):.3g}, so L is at most {L:.3g}"
+    return [Finding(cause, values), *lazy_mixing(p)] if values else []
 
 
 def _step_and_radii(p: Prepared, L: float, norm: float, dim: int, is_regression: bool) -> dict[str, Any]:

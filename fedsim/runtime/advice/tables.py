@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -11,11 +13,12 @@ from numpy.typing import NDArray
 
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.data.files import Arrays, FileSource
+from fedsim.data.holding import holding_of
 from fedsim.data.known import Bundled, PackagedTable
 from fedsim.data.readers.categories import DROP
 from fedsim.data.records import as_stored
 from fedsim.engine.sums import total_in_order
-from fedsim.problems.build import OnArrays
+from fedsim.problems.build import OnArrays, client_names
 from fedsim.problems.held_out import records_of
 from fedsim.problems.parameters import (
     LeastSquaresParameters,
@@ -30,8 +33,12 @@ if TYPE_CHECKING:
     from fedsim.data.records import Data
     from fedsim.runtime.prepared import Prepared
 
+T = TypeVar("T")
+
 NORMALISE = "problem.data.normalise"
 BIAS = "problem.data.bias"
+TARGET = "problem.data.target"
+PENALISE_BIAS = "problem.penalise_bias"
 # The largest second derivative of a record's loss in the outputs of a linear model.
 CURVATURES: dict[type, float] = {
     LeastSquaresParameters: 2.0,
@@ -47,14 +54,39 @@ TOLERATED_EXCESS = 0.05  # relative increase of the squared error by a wrong int
 MOST_FEATURES = 300  # The second moments of wider tables would delay the start.
 RECORDS_AT_ONCE = 4096
 NO_INPUTS = "dates and identifiers of records are no useful inputs"
+UNEQUAL_SIZES = 10  # ratio of the records of two sites from which equal weights get a note
+# The runs of a study share their problem.
+_EXAMINED: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
+
+
+def options_of(p: Prepared) -> Any:
+    """Return the keys of a run's problem with their defaults, or None if a script has given an object without keys."""
+    if isinstance(given := p.scenario.provided.problem, OnArrays) and p.setting.privacy is None:
+        return given.options(p.scenario.base)
+    return p.scenario.components.get("problem")
+
+
+def notes_on_weights(p: Prepared) -> list[str]:
+    """Return a note if the default weights let a tiny site of the user's files count as much as a large one."""
+    options: Any = p.scenario.components.get("problem")
+    is_default = getattr(options, "weights", None) == "uniform" and not p.scenario.sets_weights
+    if not (is_default and comes_with_fedsim(p.problem) and isinstance(getattr(options, "data", None), FileSource)):
+        return []
+    names = client_names(p.problem) or (holding_of(p.problem) and p.topology.names)
+    sizes = p.problem.records
+    if not names or sizes.max() < UNEQUAL_SIZES * sizes.min():
+        return []
+    small, large = (f"node {names[node]} with {sizes[node]:,} records" for node in (sizes.argmin(), sizes.argmax()))
+    return [
+        f"problem.weights: by default, {small} has the same weight as {large}. Set samples to give all records the"
+        " same weight, or uniform to keep this"
+    ]
 
 
 def table_of(p: Prepared) -> Table | None:
     """Return the table of a run, if it has dense rows of real data that the keys of its section prepare."""
     records = records_of(p.problem)
-    options = p.scenario.components.get("problem")
-    if isinstance(given := p.scenario.provided.problem, OnArrays) and p.setting.privacy is None:
-        options = given.options(p.scenario.base)
+    options = options_of(p)
     source = getattr(options, "data", None)
     if records is None or not isinstance(source, FileSource | Arrays | Bundled | PackagedTable):
         return None
@@ -90,6 +122,13 @@ class Table:
         start = np.full_like(own, -np.inf if combine is np.maximum else 0.0)
         return total_in_order(start, lambda _: own, np.arange(transport.size), transport, combine)
 
+    def once(self, name: str, compute: Callable[[], T]) -> T:
+        """Return a fact on the problem, which only its first run computes."""
+        known = _EXAMINED.setdefault(self._prepared.problem, {})
+        if name not in known:
+            known[name] = compute()
+        return known[name]
+
     def leaves_open(self, key: str) -> bool:
         """Return whether the user has not decided a key of the problem or of its data."""
         section = self._prepared.scenario.problem
@@ -108,12 +147,27 @@ class Table:
         is_for_prediction = isinstance(source, FileSource | Arrays) or data.common_sets or len(data.own_tests)
         if not has_failed and (not is_for_prediction or data.features.shape[1] > MOST_FEATURES):
             return []
+        return [*self._of_features(has_failed, minds_scale), *self._of_targets(has_failed)]
 
+    def _of_targets(self, has_failed: bool) -> list[Finding]:
+        """Return a finding if the targets are far from the size 1 of a new network's outputs."""
+        data = self.data
+        if self.curvature or data.classes or data.preparation.target_scale != 1 or not self.leaves_open("target"):
+            return []
+        (largest,) = self.once(
+            "target", lambda: self._combined(np.array([np.abs(data.labels).max()], float), np.maximum)
+        )
+        if not largest or max(largest, 1 / largest) <= (NOTICEABLE_RATIO if has_failed else HARMFUL_RATIO):
+            return []
+        return [Finding(f"the targets are unscaled (their magnitude is up to {largest:.4g})", {TARGET: "max"})]
+
+    def _of_features(self, has_failed: bool, minds_scale: bool) -> list[Finding]:
+        data, source = self.data, self.options.data
         may_add_intercept = bool(self.curvature) and self.leaves_open("bias")
         # Centred columns cannot stand in for an intercept.
         may_centre = may_add_intercept or source.bias or not self.curvature
         if minds_scale and self.leaves_open("normalise") and may_centre and not data.ranged:
-            ratio, cause = self._scales()
+            ratio, cause = self.once("scales", self._scales)
             if ratio > (NOTICEABLE_RATIO if has_failed else HARMFUL_RATIO):
                 cause += ", and the model has no intercept" if may_add_intercept else ""
                 return [Finding(cause, {NORMALISE: "columns", **self.free_intercept()})]
@@ -122,7 +176,11 @@ class Table:
 
         if may_add_intercept and self._is_harmful(self._error(with_intercept=False) - self._error()):
             return [Finding("the model has no intercept, which these labels need", self.free_intercept())]
-        if source.bias and (overrides := self.free_intercept()) and self._is_harmful(self._shrinkage() ** 2):
+        if not (source.bias and (overrides := self.free_intercept())):
+            return []
+        if data.classes and PENALISE_BIAS in overrides:
+            return [Finding("the penalty on the intercept makes a rare class far too likely", overrides)]
+        if self._is_harmful(self._shrinkage() ** 2):
             return [Finding("the penalty pulls the intercept far from the mean of the labels", overrides)]
         return []
 
@@ -143,12 +201,35 @@ class Table:
         if not self.curvature or not (options.data.bias or self.leaves_open("bias")):
             return {}
         overrides: dict[str, Any] = {} if options.data.bias else {BIAS: True}
-        # A classifier would lose its strong convexity, and its intercept is no larger than its other coefficients.
-        if getattr(options, "l2", 0) and self.data.task == "regression" and self.leaves_open("penalise_bias"):
-            overrides["problem.penalise_bias"] = False
+        # A classifier would lose its strong convexity, so it only gets a free intercept if it needs one.
+        is_penalised = getattr(options, "l2", 0) and self.leaves_open("penalise_bias")
+        if is_penalised and (self.data.task == "regression" or self._distorts_rare_class()):
+            overrides[PENALISE_BIAS] = False
         if self._prepared.problem.has_composite and options.composite.parameters is None:
             overrides["problem.composite.parameters"] = ["*weight"]
         return overrides
+
+    def _distorts_rare_class(self) -> bool:
+        """Return whether a penalised intercept would raise the mean probability of a rare class by over a quarter."""
+        data = self.data
+        if self._prepared.setting.privacy is not None:
+            return False
+        own = partial(np.bincount, data.labels, minlength=len(data.classes))
+        counts = self.once("classes", lambda: self._combined(own().astype(float)))
+        shares = counts[counts > 0] / counts.sum()
+        odds = shares.max() / shares.min()
+        # At the optimum, the mean probability differs from the share by l2 times the intercept, about the log-odds.
+        return odds > NOTICEABLE_RATIO and self.options.l2 * np.log(odds) > shares.min() / 4
+
+    def validation(self) -> dict[str, Any]:
+        """Return the overrides that tune a network on validation records, since it can memorise the others."""
+        p = self._prepared
+        has_records = bool(self.data.validation_records)
+        if self.curvature or not (
+            has_records or (p.scenario.provided.problem is None and self.leaves_open("validation"))
+        ):
+            return {}
+        return {"select.metric": "validation_loss"} | ({} if has_records else {"problem.data.validation": 0.2})
 
     @property
     def largest_curvature(self) -> float:
@@ -175,9 +256,12 @@ class Table:
         ratio = max(sizes[large], 1) / min(spreads[small], 1)
         return float(ratio), f"the columns are unscaled ({', '.join(examples)})"
 
-    @cached_property
+    @property
     def _moments(self) -> NDArray[np.float64]:
-        """The mean of `z z'` for `z = (features, 1, targets)`. Classes have one-hot targets, shifted to the sum 0."""
+        return self.once("moments", self._second_moments)
+
+    def _second_moments(self) -> NDArray[np.float64]:
+        """Return the mean of `z z'` for `z = (features, 1, targets)`. Classes are one-hot, shifted to the sum 0."""
         data = self.data
         n_classes, d = len(data.classes), data.features.shape[1]
         total = np.zeros((d + 1 + max(n_classes, 1),) * 2)
@@ -195,7 +279,9 @@ class Table:
         moments = self._moments
         targets = slice(self.data.features.shape[1] + 1, None)
         products = moments[columns, targets]
-        coefficients = np.linalg.lstsq(moments[columns, columns], products, rcond=None)[0]
+        coefficients = self.once(
+            repr(columns), lambda: np.linalg.lstsq(moments[columns, columns], products, rcond=None)[0]
+        )
         return float(np.trace(moments[targets, targets]) - np.sum(coefficients * products))
 
     def _error(self, with_intercept: bool = True) -> float:

@@ -18,7 +18,9 @@ from fedsim.engine.row_blocks import Models, as_tensor, in_blocks
 from fedsim.parallel.collectives import broadcast_scalar, gather_rows
 from fedsim.problems.held_out import records_of
 from fedsim.results.client_metrics import write_clients
+from fedsim.results.folder import PREPARATION
 from fedsim.results.models import BEST_FILE, NODES_FILE, cache_module, write_mean, write_points, write_rows
+from fedsim.results.preparation_file import fitted_of
 from fedsim.results.recorder import read_metrics
 from fedsim.runtime.observing.padded_models import padded_mean, padded_width, write_padded_rows
 
@@ -94,6 +96,9 @@ class ModelSaver:
             return
         self._write_final_models(runner.models())
         self._write_client_scores(runner)
+        is_reported = p.layout.rank == 0 and not p.scenario.is_tuning
+        if is_reported and (fitted := fitted_of(p.problem, is_private=p.setting.privacy is not None)):
+            fitted.write(self._folder / PREPARATION)
         if p.layout.rank == 0 and p.problem.box is not None:
             write_points(self._folder, p.problem.in_user_units)
 

@@ -16,7 +16,7 @@ from torch.nn.utils.rnn import pad_sequence
 import fedsim
 from fedsim.algorithms.fedavg import FedAvg
 from fedsim.algorithms.optimisers import SGD as PlainSGD
-from fedsim.cli.presenting import export
+from fedsim.cli.models import export
 from fedsim.errors import RunError
 from fedsim.problems.networks import loop
 from fedsim.problems.networks.local_model import LocalModel

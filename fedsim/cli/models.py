@@ -1,0 +1,140 @@
+"""Commands that use the trained model of a run."""
+
+from __future__ import annotations
+
+import json
+import warnings
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from fedsim.errors import InputError, printable
+from fedsim.files import whole, writing
+
+if TYPE_CHECKING:
+    from fedsim.results.result import Result
+
+Run = Annotated[Path, typer.Argument(help="The folder of a finished run.")]
+Node = Annotated[
+    str | None,
+    typer.Option(help="Number or name of the node whose model is used (default: the mean model of all nodes)."),
+]
+Best = Annotated[bool, typer.Option("--best", help="Use the best mean model (see `keep` in scenarios).")]
+
+TORCH_SUFFIXES = ("", ".pt", ".pth", ".bin", ".ckpt", ".torch", ".tar")
+
+
+def predict(
+    folder: Run,
+    rows: Annotated[Path, typer.Argument(help="The new rows, with the raw columns of the training data.")],
+    file: Annotated[Path, typer.Argument(help="The CSV file to write, with one line for each row.")],
+    node: Node = None,
+    best: Best = False,
+    proba: Annotated[bool, typer.Option("--proba", help="Add the probability of each class.")] = False,
+) -> None:
+    """Predict a class, or a number in the units of the target, for each raw row. This needs no training data."""
+    import pandas as pd
+
+    from fedsim.formats.text import no_formula
+    from fedsim.results.predictions import Predictor
+    from fedsim.results.result import load_run
+
+    if file.suffix.lower() != ".csv":
+        raise InputError(f"{file}: fedsim writes the predictions as CSV. Give a name that ends in .csv")
+    if file.exists() and rows.exists() and file.samefile(rows):
+        raise InputError(f"{file}: the predictions would replace the new rows. Give another name")
+    run = load_run(folder)
+    predictor = Predictor(run, _which_model(run, node, best))
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", UserWarning)
+        values = predictor.predict(rows)
+        table = pd.DataFrame(values.reshape(len(values), -1))
+        table.columns = ["prediction"] if values.ndim == 1 else [f"prediction_{k}" for k in table.columns]
+        if values.dtype == object:
+            table = table.map(no_formula)
+        if proba:
+            table = table.join(predictor.predict_proba(rows).add_prefix("probability_"))
+    for note in dict.fromkeys(str(warning.message) for warning in caught):
+        _note(note.removeprefix("predict: "))
+    with writing(file), whole(file) as opened:
+        table.to_csv(opened, index=False)
+    print(f"{len(table):,} predictions: {file}")
+
+
+def export(
+    folder: Run,
+    file: Annotated[Path, typer.Argument(help="The file to write, such as model.pt.")],
+    node: Node = None,
+    best: Best = False,
+) -> None:
+    """Write the state_dict of a trained network to a file. For other problems, write the vector x.
+
+    If the classes have names, FILE.classes.json lists them in the order of the outputs. For tables and arrays,
+    FILE.preparation.json has the columns, the categories and the scaling.
+    """
+    import torch
+
+    from fedsim.results.result import load_run
+
+    run = load_run(folder)
+    model = run.model(_which_model(run, node, best))
+    if isinstance(model, torch.nn.Module):
+        tensors = model.state_dict()
+    else:
+        tensors = {"x": torch.from_numpy(model)}
+    with writing(file), file.open("wb") as opened:
+        torch.save(tensors, opened)
+    print(f"{len(tensors)} tensors, {sum(t.numel() for t in tensors.values()):,} numbers: {file}")
+    if file.suffix.lower() not in TORCH_SUFFIXES:
+        _note(f"{file} has the format of torch.save, although its name ends in {file.suffix}. Read it with torch.load")
+
+    classes = run.classes
+    classes_have_names = classes != [str(number) for number in range(len(classes))]
+    if classes_have_names:
+        classes_file = file.with_name(f"{file.name}.classes.json")
+        with writing(classes_file):
+            classes_file.write_text(json.dumps(classes, ensure_ascii=False), encoding="utf-8")
+        print(f"{len(classes)} classes: {classes_file}")
+    _export_preparation(run, file.with_name(f"{file.name}.preparation.json"))
+
+
+def _export_preparation(run: Result, file: Path) -> None:
+    from fedsim.results.folder import PREPARATION
+    from fedsim.results.predictions import fitted_in, may_predict
+
+    # That of an earlier export would not belong to the new model.
+    with writing(file):
+        file.unlink(missing_ok=True)
+    if not may_predict(run):
+        return
+    try:
+        fitted = fitted_in(run)
+    except InputError as error:
+        _note(f"the preparation is left out. {error}")
+        return
+    if fitted.uncovered:
+        _note(f"{run.folder / PREPARATION} is left out, because epsilon does not cover {'; '.join(fitted.uncovered)}")
+        return
+    with writing(file):
+        fitted.write(file)
+    print(f"preparation of the inputs: {file}")
+
+
+def _which_model(run: Result, node: str | None, best: bool) -> int | str:
+    """Return the model that the options `--node` and `--best` select: `mean`, `best`, or a node's number or name."""
+    from fedsim.results.models import notes_on_node_number
+
+    if node is None:
+        return "best" if best else "mean"
+    if best:
+        raise InputError("--best selects the mean model of all nodes. Remove --node")
+    if not node.removeprefix("-").isdecimal():
+        return node
+    for note in notes_on_node_number(run.folder, "--node", int(node)):
+        _note(note)
+    return int(node)
+
+
+def _note(text: str) -> None:
+    typer.echo(f"note: {printable(text)}", err=True)

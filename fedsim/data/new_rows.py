@@ -1,0 +1,227 @@
+"""Turns the rows for which a user wants predictions into the inputs of a model, with the preparation of its run."""
+
+from __future__ import annotations
+
+import math
+import os
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.data import like_training
+from fedsim.data.conversion import array_type_of, as_inputs
+from fedsim.data.encoding import GAP, UNKNOWN, are_numbered, one_hot_matrix
+from fedsim.data.files import libsvm_like, npz_arrays
+from fedsim.data.preparation import Preparation
+from fedsim.data.ranges import within_intervals
+from fedsim.data.readers.arrow import frame_table, named_columns
+from fedsim.data.readers.csv_layout import MISSING
+from fedsim.data.readers.csv_table import cleaned_text
+from fedsim.data.readers.formats import table_columns
+from fedsim.data.sparse_features import as_csr_or_dense, as_matrix, is_sparse
+from fedsim.data.table import with_ones
+from fedsim.errors import InputError, did_you_mean, few
+
+NUMBERS_PER_BLOCK = 1 << 17  # A block stays in the processor's cache during all steps.
+ROWS_PER_SPARSE_BLOCK = 1 << 14
+TYPES = {"real": "real numbers", "whole": "whole numbers", "bytes": "bytes (uint8)"}
+
+# The number of rows, and a function that returns the encoded and filled features of some of them.
+Encoded = tuple[int, Callable[[slice], Any]]
+
+
+def input_blocks(rows: Any, fitted: Preparation, takes_sparse: bool) -> Iterator[Any]:
+    """Yield the prepared features of a frame, a file or an array, in blocks of consecutive rows.
+
+    Raises:
+        InputError: a column is missing, has another type, or has a gap that the preparation does not fill.
+    """
+    if isinstance(rows, str | os.PathLike):
+        rows = Path(rows).expanduser()
+        if not rows.is_file():
+            raise InputError(f"there is no file {rows}. Name a file with the new rows")
+    n_rows, encoded = _of_table(rows, fitted) if fitted.array_shape is None else _of_array(rows, fitted)
+    if not n_rows:
+        raise InputError("there are no rows. Give at least one")
+
+    first = encoded(slice(0, 1))
+    stays_sparse = is_sparse(first) and takes_sparse and not (fitted.ranges or fitted.shape) and fitted.mean is None
+    size = ROWS_PER_SPARSE_BLOCK if stays_sparse else 1 + NUMBERS_PER_BLOCK // math.prod(first.shape)
+    kept = np.delete(np.arange(first.shape[1]), fitted.dropped) if fitted.dropped else None
+    names = fitted.encoded_names if fitted.ranges else ()
+    intervals = {place: fitted.ranges[name] for place, name in enumerate(names) if name in fitted.ranges}
+    for begin in range(0, n_rows, size):
+        features = encoded(slice(begin, begin + size))
+        if is_sparse(features) and not stays_sparse:
+            features = features.toarray()
+        if intervals:
+            features = within_intervals(features, intervals)
+        if kept is not None:
+            features = features[:, kept]
+        if fitted.normalise == "channels" and fitted.shape and len(fitted.shape) > 1:
+            features = features.reshape(-1, *fitted.shape)
+        features = fitted.normalised(features)
+        yield with_ones(features) if fitted.bias else features
+
+
+def _of_table(rows: Any, fitted: Preparation) -> Encoded:
+    cells, notes = like_training.coded(_columns(rows, fitted), fitted.columns, "new rows")
+    for note in notes:
+        warnings.warn(f"predict: {note}", stacklevel=2)
+    for key, levels in fitted.columns.items():
+        if levels is not None and (is_gap := cells[key] == GAP).any():
+            category = _fill_of(key, fitted, row=int(is_gap.argmax()))
+            cells[key][is_gap] = UNKNOWN if category is None else levels.index(category)
+
+    def encoded(block: slice) -> Any:
+        features = one_hot_matrix({key: values[block] for key, values in cells.items()}, fitted.columns, order="F")
+        return _without_gaps(features, fitted, block.start)
+
+    return len(next(iter(cells.values()))), encoded
+
+
+def _columns(rows: Any, fitted: Preparation) -> dict[str, NDArray[Any]]:
+    """Return the columns that the model needs, under the names of the training data. No other one is examined."""
+    import pandas as pd
+
+    lost = MISSING if fitted.has_lost_markers else ()
+    texts = {key: set(levels).difference(lost) for key, levels in fitted.columns.items() if levels is not None}
+    if isinstance(rows, Path):
+        # pandas writes the numbers of unnamed columns as a header.
+        header = None if fitted.positions else True
+        options: dict[str, Any] = {"label": fitted.label, "keeps_empty_rows": True}
+        table = table_columns(rows, header=header, texts=texts, **options)
+        if fitted.positions and not table.keys() <= set(fitted.positions):
+            header = False
+            table = table_columns(rows, header=header, texts=texts, **options)
+        name_of = _matched([*table], fitted)
+        if any(name != key for key, name in name_of.items()):
+            table = table_columns(rows, header=header, texts={name_of[key]: texts[key] for key in texts}, **options)
+        return {key: table[name] for key, name in name_of.items()}
+
+    if isinstance(rows, pd.Series | Mapping):
+        raise InputError(f"got a {type(rows).__name__}. Give a DataFrame, such as pandas.DataFrame([row]) for one row")
+    if not hasattr(rows, "columns"):
+        if not fitted.positions:
+            raise InputError(
+                f"got a {type(rows).__name__}, but the training data had named columns. Give a DataFrame or a file with"
+                f" {few(map(repr, fitted.columns))}"
+            )
+        rows = pd.DataFrame(rows.toarray() if is_sparse(rows) else np.atleast_2d(rows))
+    frame = _selected(rows, fitted)
+    if frame.shape[1] > len(fitted.columns):
+        raise InputError("two columns have one name. Remove one of them")
+    columns = {}
+    for key, (_, cells) in zip(fitted.columns, frame.items(), strict=True):
+        if isinstance(cells.dtype, np.dtype) and cells.dtype.kind in "fi" and key not in texts:
+            columns[key] = cells.to_numpy()
+            continue
+        # A frame may have the blanks and the markers of gaps that the reader of the training file has removed.
+        column = cleaned_text(frame_table(cells.to_frame())[0], ".", texts.get(key))
+        (columns[key],) = named_columns(["cells"], [column]).values()
+    return columns
+
+
+def _selected(frame: Any, fitted: Preparation) -> Any:
+    frame = frame if hasattr(frame, "iloc") else frame.to_pandas()
+    label_of = {str(label): label for label in frame.columns}
+    return frame[[label_of[name] for name in _matched([*label_of], fitted).values()]]
+
+
+def _matched(names: list[str], fitted: Preparation) -> dict[str, str]:
+    """Return the name in the new rows of each column that the model needs."""
+    if fitted.positions and are_numbered(names):
+        unlabelled = [key for key in fitted.positions if key != fitted.label]
+        for order in (fitted.positions, unlabelled, [*fitted.columns]):
+            if len(order) == len(names):
+                return {key: names[order.index(key)] for key in fitted.columns}
+        raise InputError(f"the rows have {len(names)} columns. Give the {len(unlabelled)} of the training data")
+
+    name_of = {name.strip(): name for name in names} | {name: name for name in names}
+    name_of |= {key: name for name, key in like_training.names_in_other_case(names, fitted.columns).items()}
+    if absent := [key for key in fitted.columns if key not in name_of]:
+        hint = did_you_mean(absent[0], set(names).difference(fitted.columns))
+        raise InputError(
+            f"the rows lack the column(s) {few(map(repr, absent))}{hint}; they have {few(map(repr, names))}. Add these"
+        )
+    return {key: name_of[key] for key in fitted.columns}
+
+
+def _of_array(rows: Any, fitted: Preparation) -> Encoded:
+    shape = list(fitted.array_shape or ())
+    if isinstance(rows, Path):
+        rows = _array_in(rows, fitted, shape)
+    elif fitted.columns and hasattr(rows, "columns"):
+        rows = _selected(rows, fitted)
+    matrix = as_matrix(rows)
+    if list(matrix.shape[1:]) != shape or not matrix.ndim:
+        raise InputError(f"got the shape {list(matrix.shape)}. Give rows of the shape {shape}, as in training")
+    if matrix.dtype.kind not in "fiub":
+        raise InputError(f"the rows have the type {matrix.dtype}. Use numbers")
+    # Images in bytes have another scale than real ones, and tokens cannot have fractions.
+    given = array_type_of(matrix)
+    is_convertible = fitted.array_type == "real" and (given == "whole" or matrix.ndim == 2)
+    if given != fitted.array_type and not is_convertible:
+        raise InputError(f"the rows are {matrix.dtype}. Give {TYPES[fitted.array_type]}, as in training")
+    if is_sparse(matrix):
+        matrix = as_csr_or_dense(matrix, stays_sparse=True) if fitted.array_type == "real" else matrix.tocsr()
+
+    def encoded(block: slice) -> Any:
+        if fitted.array_type != "real":
+            return np.asarray(as_inputs(matrix[block]))
+        return _without_gaps(matrix[block].astype(np.float64), fitted, block.start)
+
+    return matrix.shape[0], encoded
+
+
+def _array_in(file: Path, fitted: Preparation, shape: list[int]) -> Any:
+    suffix = file.suffix.lower()
+    if suffix == ".npz":
+        return npz_arrays(file, needed=[fitted.array_name])[fitted.array_name]
+    if suffix == ".npy":
+        try:
+            return np.load(file, allow_pickle=False)
+        except (ValueError, EOFError) as error:
+            raise InputError(f"{file} is no array of numbers ({error}). Save it again with numpy.save") from None
+    if fitted.first_index is not None:
+        features, _, notes = libsvm_like(file, fitted.first_index, shape[0])
+        for note in notes:
+            warnings.warn(f"predict: {note}", stacklevel=2)
+        return features
+    numbers = [str(place) for place in range(math.prod(shape))]
+    as_table = fitted if fitted.columns else Preparation(dict.fromkeys(numbers), numbers, label=str(len(numbers)))
+    cells, _ = like_training.coded(_columns(file, as_table), as_table.columns, "new rows")
+    return np.column_stack([*cells.values()])
+
+
+def _without_gaps(features: Any, fitted: Preparation, first_row: int) -> Any:
+    """Fill the missing numbers of a block, which may be changed."""
+    if np.isfinite(features.data if is_sparse(features) else features).all():
+        return features
+    if is_sparse(features):
+        entries = features.tocoo()
+        values, rows, places = entries.data, entries.row, entries.col
+    else:
+        entries = np.ascontiguousarray(features)
+        values = entries.reshape(-1)
+        rows, places = np.divmod(np.arange(len(values)), len(values) // len(features))
+    gaps = np.flatnonzero(~np.isfinite(values))
+    for place in np.unique(places[gaps]):
+        name, own = fitted.encoded_names[place], gaps[places[gaps] == place]
+        if (is_infinite := np.isinf(values[own])).any():
+            raise InputError(f"column {name!r} is infinite in row {first_row + rows[own[is_infinite][0]]}. Correct it")
+        values[own] = _fill_of(name, fitted, row=first_row + rows[own[0]])
+    return as_csr_or_dense(entries, stays_sparse=True) if is_sparse(features) else entries
+
+
+def _fill_of(column: str, fitted: Preparation, row: int) -> Any:
+    if column not in fitted.filled:
+        raise InputError(
+            f"column {column!r} has no value in row {row} (counted from 0), and the run has not filled such gaps. Fill"
+            " or remove these rows, or train with data.missing: mean"
+        )
+    return fitted.filled[column]

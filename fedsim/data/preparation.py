@@ -1,0 +1,118 @@
+"""The fitted preparation: all numbers and names that turn raw rows into the inputs of a model.
+
+Each step of the loading fits its fields on the training records, and then applies them to all sets through the methods
+here. `new_rows.py` repeats the steps for rows that come after the run.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+Normalise = Literal["none", "columns", "rows", "both", "channels"]
+
+
+@dataclass(frozen=True, eq=False)
+class Preparation:
+    """The fields have the order of the steps. Without `columns` and `array_shape`, the raw inputs are unknown.
+
+    Attributes:
+        columns: the named inputs in their order, each with its categories, or with None if it has numbers.
+        positions: all columns of a table without names, including the label and dropped ones.
+        array_shape: the shape of one record, if the inputs were an array.
+        array_type: "real", or for a network "whole" or "bytes". Bytes are divided by 255.
+        array_name: the name of this array in an archive.
+        first_index: the index of the first feature, if the inputs were a LIBSVM file.
+        has_lost_markers: whether listed categories such as NA were read as missing, as before version 0.10.0.
+        filled: the number or the category of a missing cell, by column. None stands for zeros in all categories.
+        dropped: the indices of the constant features that are removed after the one-hot encoding.
+        ranges: the interval of a column, to which it is clipped, and which is mapped to [-1, 1].
+        normalise, bias, shape: the keys of the same names.
+        mean, deviation: those of each feature or channel. A feature with the deviation 0 becomes 0.
+        label: the name of the predicted column.
+        has_text_labels: whether the labels were text, even if they look like numbers.
+        target_shift, target_scale: a raw target equals `target_shift + target_scale * target`.
+    """
+
+    columns: Mapping[str, Sequence[str] | None] = field(default_factory=dict)
+    positions: Sequence[str] = ()
+    array_shape: Sequence[int] | None = None
+    array_type: str = "real"
+    array_name: str = "X"
+    first_index: int | None = None
+    has_lost_markers: bool = False
+    filled: Mapping[str, float | str | None] = field(default_factory=dict)
+    dropped: Sequence[int] = ()
+    ranges: Mapping[str, Sequence[float]] = field(default_factory=dict)
+    normalise: Normalise = "none"
+    mean: NDArray[Any] | None = None
+    deviation: NDArray[Any] | None = None
+    bias: bool = False
+    shape: Sequence[int] | None = None
+    label: str = ""
+    has_text_labels: bool = False
+    target_shift: float = 0.0
+    target_scale: float = 1.0
+
+    @property
+    def knows_inputs(self) -> bool:
+        return bool(self.columns) or self.array_shape is not None
+
+    @cached_property
+    def encoded_names(self) -> list[str]:
+        """The names of the features after the one-hot encoding, including the dropped ones."""
+        if self.columns:
+            return [
+                name
+                for key, levels in self.columns.items()
+                for name in ([key] if levels is None else [f"{key}={level}" for level in levels])
+            ]
+        indices = range(math.prod(self.array_shape or ()))
+        return [f"{self.array_name}[{j}]" if self.first_index is None else str(j + self.first_index) for j in indices]
+
+    def normalised(self, features: Any, in_place: bool = False) -> Any:
+        """Return features `[N, ...]` after the key `normalise`."""
+        if self.mean is not None and self.deviation is not None:
+            is_constant = self.deviation == 0
+            features = np.subtract(features, self.mean, out=features if in_place else None)
+            if is_constant.any():
+                np.copyto(features, 0.0, where=is_constant)
+            features /= self.deviation + is_constant
+        return _unit_rows(features) if self.normalise in ("rows", "both") else features
+
+    def in_raw_units(self, weights: NDArray[np.float64]) -> NDArray[np.float64]:
+        """Convert the coefficients `[outputs, features]` of a linear model to those of `encoded_names`, and of 1."""
+        intercepts = weights[:, -1] if self.bias else np.zeros(len(weights))
+        weights = weights[:, :-1] if self.bias else weights
+        if self.mean is not None and self.deviation is not None:
+            shape = (self.shape or self.array_shape or ()) if self.normalise == "channels" else self.mean.shape
+            mean, deviation = (np.broadcast_to(one, shape).ravel() for one in (self.mean, self.deviation))
+            weights = weights / np.where(deviation > 0, deviation, np.inf)
+            intercepts = intercepts - weights @ mean
+
+        raw = np.zeros((len(weights), len(self.encoded_names)))
+        raw[:, np.delete(np.arange(raw.shape[1]), self.dropped)] = weights
+        for place, name in enumerate(self.encoded_names):
+            if name in self.ranges:
+                low, high = self.ranges[name]
+                raw[:, place] *= 2 / (high - low)
+                intercepts = intercepts - raw[:, place] * (low + high) / 2
+        return np.column_stack([self.target_scale * raw, self.target_shift + self.target_scale * intercepts])
+
+
+def _unit_rows(features: Any) -> Any:
+    """Divide each record of `[N, ...]` by the Euclidean norm of all its entries, unless they are all zero."""
+    if not isinstance(features, np.ndarray):
+        scaled = features.copy()
+        norms = np.sqrt((scaled * scaled).sum(axis=1))
+        scaled.data /= np.repeat(np.where(norms > 0, norms, 1.0), np.diff(scaled.indptr))
+        return scaled
+    norms = np.linalg.norm(features.reshape(len(features), math.prod(features.shape[1:])), axis=1)
+    norms = np.expand_dims(norms, tuple(range(1, features.ndim)))
+    return features / np.where(norms > 0, norms, 1.0)

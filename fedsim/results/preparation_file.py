@@ -1,0 +1,101 @@
+"""`preparation.json`: the fitted preparation of a run's data, and the meaning of its model's outputs."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, fields, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from fedsim.api.problem import Problem, smooth_part
+from fedsim.components.registry import comes_with_fedsim
+from fedsim.data.holding import Placement, placing
+from fedsim.data.preparation import Preparation
+from fedsim.errors import InputError, few
+from fedsim.files import whole
+from fedsim.problems.held_out import HeldOut
+from fedsim.problems.outputs import Outputs
+from fedsim.results.folder import PREPARATION, to_json
+from fedsim.system.earlier_inputs import earlier_inputs
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from fedsim.scenario.scenario import Scenario
+
+
+class Fitted(NamedTuple):
+    """All that predictions need, apart from the model.
+
+    Attributes:
+        uncovered: in a private run, the steps of the preparation that epsilon does not cover.
+    """
+
+    preparation: Preparation
+    outputs: Outputs
+    uncovered: tuple[str, ...] = ()
+
+    def write(self, file: Path) -> None:
+        content = {field.name: getattr(self.preparation, field.name) for field in fields(Preparation)}
+        content |= {name: value.tolist() for name, value in content.items() if isinstance(value, np.ndarray)}
+        content |= {"outputs": asdict(self.outputs), "uncovered": self.uncovered}
+        with whole(file) as opened:
+            opened.write(f"{to_json(content)}\n".encode())
+
+
+def fitted_of(problem: Problem, is_private: bool) -> Fitted | None:
+    """Return the preparation of a built-in problem on tables or arrays, and None for any other problem."""
+    smooth = smooth_part(problem)
+    if not (isinstance(smooth, HeldOut) and comes_with_fedsim(smooth) and smooth.data.preparation.knows_inputs):
+        return None
+    data, outputs = smooth.data, smooth.described_outputs()
+    if is_private and not data.statistics:
+        # `missing: mean` has not affected the training, so its means must not leave the guarantee here.
+        public = {name: value for name, value in data.preparation.filled.items() if name in data.ranged}
+        return outputs and Fitted(replace(data.preparation, filled=public), outputs)
+    return outputs and Fitted(data.preparation, outputs, data.statistics if is_private else ())
+
+
+def read_fitted(folder: Path) -> Fitted | None:
+    """Return the content of a run's file, or None if it has no such file."""
+    file = folder / PREPARATION
+    if not file.exists():
+        return None
+    try:
+        content = json.loads(file.read_text(encoding="utf-8"))
+        outputs, uncovered = Outputs(**content.pop("outputs")), tuple(content.pop("uncovered"))
+        arrays = {name: np.array(content[name], float) for name in ("mean", "deviation") if content[name] is not None}
+        return Fitted(Preparation(**content | arrays), outputs, uncovered)
+    except (ValueError, TypeError, LookupError, AttributeError) as error:
+        raise InputError(f"{file} is damaged ({error}). Restore it, or delete it if you still have the data") from None
+
+
+def fitted_again(scenario: Scenario, facts: Mapping[str, Any]) -> Fitted | None:
+    """Load the data of a finished run in this process alone, and return their preparation.
+
+    Raises:
+        InputError: the data are missing, or are not those of the run.
+    """
+    from fedsim.problems.build import build
+    from fedsim.problems.parameters import OnRecords
+
+    keys = scenario.components["problem"]
+    if not isinstance(keys, OnRecords):
+        return None
+    n = facts["topology"]["n"]
+    names = facts["topology"].get("nodes") or [*map(str, range(n))]
+    placement = Placement(lambda _: (names, np.arange(n)))
+    with placing(placement), earlier_inputs(scenario.predates_0_8, scenario.predates_0_10):
+        keys = replace(keys, weights="uniform", composite=None)
+        problem = build(scenario.problem or {}, n, scenario.data_seed, scenario.base, keys=keys)
+
+    before = {**facts.get("files", {}), **facts.get("node_files", {})}
+    now = scenario.resume_fingerprints()["files"] | (placement.holding.hashes if placement.holding else {})
+    if changed := [name for name in before if now.get(name) != before[name]]:
+        raise InputError(f"{few(changed)} changed since the run. Restore the old version")
+    sizes = {"dim": problem.dim, "records": int(problem.records.sum())}
+    if any(facts["problem"].get(name, size) != size for name, size in sizes.items()):
+        raise InputError("this version of fedsim reads other records or features from them. Run the scenario again")
+    return fitted_of(problem, is_private="non_private" in facts)

@@ -1,0 +1,165 @@
+"""Two yardsticks for the outcome of a run on a user's table: the best constant, and the optimum."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedsim.api.problem import smooth_part
+from fedsim.data.files import Arrays, FileSource
+from fedsim.data.record_lists import RecordLists
+from fedsim.problems.parameters import NonconvexLogisticParameters
+from fedsim.results.advice import Finding, rounded
+from fedsim.results.preparation_file import fitted_of
+from fedsim.runtime.advice import methods
+from fedsim.runtime.advice.tables import CURVATURES, options_of
+
+if TYPE_CHECKING:
+    import torch
+
+    from fedsim.runtime.observing.observation import Observation
+    from fedsim.runtime.prepared import Prepared
+
+# Distances from the optimum, as shares of the norm of the coefficients.
+FAR = 0.1
+NEAR = 0.02
+N_MARKS = 16  # parts of the horizon, of which each keeps its last observation
+STRAIGHT = 0.8  # smallest share of a path's length that is progress. Noise gives about 1 / steps.
+MOST_HORIZONS = 20  # An extrapolation beyond this multiple would be a guess.
+MOST_COEFFICIENTS = 1 << 18  # of a model whose copies are kept
+
+
+def is_judged(p: Prepared) -> bool:
+    """Return whether a run is reported, is not private, and trains on the table or the arrays of its user."""
+    if p.setting.privacy is not None or p.scenario.is_tuning or not fitted_of(p.problem, is_private=False):
+        return False
+    return p.scenario.provided.problem is not None or isinstance(options_of(p).data, FileSource | Arrays)
+
+
+def constant_scores(p: Prepared) -> dict[str, float]:
+    """Return the test scores of the training records' largest class, or of their mean. All ranks call this."""
+    problem: Any = smooth_part(p.problem)
+    data, outputs = problem.data, problem.described_outputs()
+    is_classifier = bool(data.classes) and outputs.classes is not None and not data.has_ignored_class
+    is_regression = outputs.has_squared_loss and not data.classes
+    if not data.tests or data.labels.ndim > 1 or not (is_classifier or is_regression):
+        return {}
+
+    def sums(labels: NDArray[Any], centre: float) -> NDArray[np.float64]:
+        if is_classifier:
+            return np.bincount(labels, minlength=len(data.classes)).astype(np.float64)
+        return np.array([len(labels), labels.sum(), np.square(labels - centre).sum()])
+
+    def of_nodes(lists: Any, centre: float = 0.0) -> NDArray[np.float64]:
+        if data.holding:
+            return data.holding.total(sums(data.labels[:0], centre), lambda k: sums(data.labels[lists[k]], centre))
+        return sums(data.labels[RecordLists.of(lists).records], centre)
+
+    training = of_nodes(problem.parts)
+    mean = 0.0 if is_classifier else training[1] / training[0]
+    tests = of_nodes(data.own_tests, mean) if data.held_out is None else sums(data.held_out.labels, mean)
+    if is_classifier:
+        return {"test_accuracy": float(tests[training.argmax()] / tests.sum())}
+    return {"test_loss": float(tests[2] / tests[0])}
+
+
+class Approach:
+    """Follows a convex run, and tells whether it has ended on its way to a distant optimum.
+
+    It uses the recorded distance, or else the movement of this rank's first model. So it computes no optimum, and
+    sends no message. A resumed run only judges the observations since its checkpoint.
+    """
+
+    def __init__(self, p: Prepared) -> None:
+        self._prepared = p
+        self._by_mark: dict[int, tuple[float, float | None, torch.Tensor]] = {}
+
+    @staticmethod
+    def applies_to(p: Prepared) -> bool:
+        kind = type(options_of(p))
+        is_convex = kind in CURVATURES and kind is not NonconvexLogisticParameters and not p.problem.weak_convexity
+        is_single = not (p.scenario.variant or p.scenario.cell)
+        has_one_goal = p.kind.has_models and not p.has_personal_models and p.setting.adversary is None
+        is_bounded = 0 < p.scenario.horizon < math.inf and p.problem.dim <= MOST_COEFFICIENTS
+        return is_convex and is_single and has_one_goal and is_bounded
+
+    def follow(self, seen: Observation) -> None:
+        p = self._prepared
+        mark = math.ceil(N_MARKS * seen.now / p.scenario.horizon)
+        self._by_mark[mark] = seen.now, seen.row.get("distance"), seen.models[0][: p.problem.dim].clone()
+        if seen.ending:  # The user has chosen this goal or limit.
+            self._by_mark.clear()
+
+    def findings(self) -> list[Finding]:
+        """Return the advice of a larger step or a longer horizon, if the run needs it."""
+        p = self._prepared
+        # With few points, the noise of minibatches could look like progress.
+        fewest = 3 if p.algorithm.declared_batch is None else 5
+        n_points = max(fewest, sum(2 * mark >= N_MARKS for mark in self._by_mark))
+        if len(self._by_mark) < n_points:
+            return []
+        times, squares, tensors = zip(*[*self._by_mark.values()][-n_points:], strict=True)
+        models = np.array([tensor.numpy(force=True) for tensor in tensors])
+        knows_optimum = None not in squares
+        path = np.sqrt(squares)[:, None] if knows_optimum else models
+        length = np.linalg.norm(np.diff(path, axis=0), axis=1).sum()
+        progress = path[0, 0] - path[-1, 0] if knows_optimum else np.linalg.norm(path[-1] - path[0])
+        if not progress > STRAIGHT * length:
+            return []
+
+        # If the speed continues to decay at its rate, the rest of the way is `speed / rate`.
+        ends = [0, n_points // 2, -1]
+        early, late = np.linalg.norm(np.diff(path[ends], axis=0), axis=1) / np.diff(np.array(times)[ends])
+        if not (early and late) or (not knows_optimum and self._may_lack_optimum() and late < STRAIGHT * early):
+            return []
+        horizon = times[-1]
+        rate = max(2 * math.log(early / late) / (horizon - times[0]), 1 / (MOST_HORIZONS * horizon))
+        remaining = late * math.sqrt(min(late / early, 1)) / rate
+        size = self._norm_of_coefficients(models[-1])
+        if knows_optimum:
+            # A method with a bias stops before the optimum, and no horizon helps against that.
+            distance = path[-1, 0]
+            remaining = distance if remaining > distance / 10 else remaining
+            rate = math.log(path[ends[1], 0] / distance) / (horizon - times[ends[1]]) if distance else rate
+        if not remaining > FAR * size > 0:
+            return []
+
+        if knows_optimum:
+            cause = f"the model is still approaching the optimum, at a distance of {path[-1, 0] / size:.0%}"
+        else:
+            cause = (
+                f"the model has not reached an optimum: towards the end, it has still moved by {progress / size:.0%}"
+            )
+        cause += " of the norm of its coefficients"
+        needed = horizon + math.log(remaining / (NEAR * size)) / max(rate, 1e-12)
+        return self._remedies(cause, needed / horizon)
+
+    def _remedies(self, cause: str, factor: float) -> list[Finding]:
+        """Return the overrides for a run that needs this multiple of its progress."""
+        p = self._prepared
+        overrides: dict[str, Any] = {}
+        step = methods.step_of(methods.as_given(p))
+        # A larger step would raise the floor of any noise.
+        suitable = step and p.algorithm.declared_batch is None and methods.suitable_step(p, p.setting.L)
+        if step and suitable and suitable > 3 * step:
+            overrides[methods.name_of_step(p)] = suitable
+            factor *= step / suitable
+        mixing = methods.lazy_mixing(p) if overrides else []
+        if factor > 1:
+            overrides["schedule.horizon"] = math.ceil(rounded(p.scenario.horizon * min(max(factor, 2), MOST_HORIZONS)))
+        return [Finding(cause, overrides), *mixing]
+
+    def _may_lack_optimum(self) -> bool:
+        """Return whether the coefficients may grow for ever, as those of a classifier do on separable records."""
+        p = self._prepared
+        problem: Any = p.problem
+        return problem.tells_classes and not (options_of(p).l2 or problem.has_composite)
+
+    def _norm_of_coefficients(self, model: NDArray[Any]) -> float:
+        """Leave out the intercepts, which may be far larger than all other coefficients."""
+        problem: Any = self._prepared.problem
+        by_output = model.reshape(-1, problem.features.shape[1])
+        return float(np.linalg.norm(by_output[:, :-1] if problem.data.preparation.bias else by_output))
