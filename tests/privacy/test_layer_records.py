@@ -218,6 +218,23 @@ def test_huge_inputs_are_clipped_or_left_out(per_layer):
         assert terms.norm(dim=1).max() <= clip.radius
 
 
+@pytest.mark.slow
+def test_a_record_alone_in_its_chunk_keeps_the_earlier_point():
+    """A learned query is a layer's input. Its earlier value counts in a difference, also after the next pass."""
+
+    def pooled(s, x):
+        return ((s.a(s.query) @ x.transpose(1, 2)).softmax(-1) @ x).flatten(1)
+
+    _, inputs, labels = case("positions", torch.float64)
+    model = Net(pooled, a=square(), query=nn.Parameter(torch.randn(1, WIDTH))).double()
+    problem = problem_of(model, inputs, labels)
+    gradients, x, clip = problem.per_record(), problem.initial, Clip(0.3)
+    assert isinstance(gradients, LayerRecords)
+    new, old = (plain_gradients(model, problem.tensor_names, point, inputs, labels) for point in (x, 0.7 * x))
+    total = clipped_sum(gradients, 0, np.arange(M), np.ones(M), x, clip, 0.7 * x, chunk=M - 1)
+    assert (total - plain_terms(new, old, clip).sum(dim=0)).norm() < 1e-11
+
+
 def influence_of_first_record(problem, x, radius, before=None):
     """Return the change of a node's clipped sum by its first record."""
     gradients, records = problem.per_record(), np.arange(problem.records[0])

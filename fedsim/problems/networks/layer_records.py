@@ -82,7 +82,9 @@ class LayerRecords:
         self._layout.load(x)
         trained = self._layout.trained
         m = len(inputs)
-        views = [tensor.detach().expand(m, *tensor.shape).requires_grad_() for tensor in trained]
+        # A parameter may be a layer's input, which must outlast the next `load`. `_linear` only copies it if m > 1.
+        values = [tensor.detach().clone() if m == 1 else tensor.detach() for tensor in trained]
+        views = [value.expand(m, *value.shape).requires_grad_() for value in values]
         calls: list[_Call] = []
 
         def loss(own_views: list[torch.Tensor], record: torch.Tensor, label: torch.Tensor) -> torch.Tensor:
