@@ -244,6 +244,10 @@ class _RouterBalancer(LoadBalancer):
         base_bias: the bias of the model without its adapters, or None if it has none.
     """
 
+    # Models that were pickled before version 0.10.0 lack these.
+    selects_by_logits = False
+    has_routed = False
+
     def __init__(self, router: Any, rule: dict[str, Any]) -> None:
         _, form, normalises = FAMILY_BY_ROUTER[type(router).__name__]
         has_bias = form is Form.OWN_BIAS
@@ -256,7 +260,6 @@ class _RouterBalancer(LoadBalancer):
         )
         self.selects_by_logits = form is Form.TOP_LOGITS
         self.is_counting = False
-        self.has_routed = False
         self.attention_mask: torch.Tensor | None = None
         self.base_bias: torch.Tensor | None = None
         self._trained_bias: torch.Tensor | None = None  # It waits here during a pass of the base model.

@@ -2,6 +2,7 @@
 
 import copy
 import inspect
+import pickle
 
 import pytest
 import torch
@@ -164,3 +165,14 @@ def test_another_router_is_refused_by_name(name):
         fedsim.moe.balance(model)
     assert list(model.state_dict()) == keys
     assert not any(layer._forward_hooks or layer._forward_pre_hooks for layer in model.modules())
+
+
+def test_a_whole_model_that_version_0_9_has_pickled_keeps_its_routing():
+    model = tiny("MixtralModel")
+    balancers = fedsim.moe.balance(model, bias_update_rate=0.1)
+    outputs(model)
+    balancers.update()
+    expected = outputs(model)
+    for balancer in balancers:
+        del balancer.selects_by_logits, balancer.has_routed  # That version had neither.
+    assert torch.equal(outputs(pickle.loads(pickle.dumps(model))), expected)
