@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.cli.job import advised_lines, is_rank_zero
-from fedsim.columns import CLOCKS, column_of, score_in, with_guarantee_kept
+from fedsim.columns import CLOCKS, column_of
 from fedsim.errors import InputError, few, printable, shell_word
 from fedsim.files import writing
 from fedsim.results.folder import to_json
@@ -65,8 +65,7 @@ def print_result(result: Any, as_json: bool, with_figures: bool, arguments: Sequ
 def _result_lines(run: Any) -> Iterator[tuple[str, str]]:
     """Yield labels and texts: the main metrics of a run from start to end, a black box's point, and the main costs."""
     from fedsim.results.comparison.choices import default_costs, default_metric, has_spent
-    from fedsim.results.comparison.curves import known_values
-    from fedsim.results.preparation_file import read_fitted
+    from fedsim.results.result_line import as_text, course_of
 
     if not run.observations:
         return
@@ -75,17 +74,8 @@ def _result_lines(run: Any) -> Iterator[tuple[str, str]]:
     requested = (run.settings.get("record") or {}).get("metrics") or ()
     names = dict.fromkeys([default_metric([run]), *scores[:1], *requested])
     metrics = [name for name in names if run.has(name) and column_of(name).kind == "metric"]
-    fitted = read_fitted(run.folder)
     for place, name in enumerate(metrics[:MOST_METRICS]):
-        factor, units = _units_of(name, fitted)
-        values = known_values(run, name)
-        course = f"went from {_as_text(name, factor * values[0])} to" if len(values) > 1 else "is"
-        text = f"{name} {course} {_as_text(name, factor * run.last(name))}{units}"
-        if (constant := run.facts.get("constant", {}).get(name)) is not None:
-            is_better = run.last(name) > constant if name == "test_accuracy" else run.last(name) < constant
-            verdict = "; a constant has" if is_better else ", which is no better than a constant with"
-            text += f"{verdict} {_as_text(name, factor * constant)}"
-        yield "" if place else "result", text
+        yield "" if place else "result", course_of(run, name)
 
     if has_spent(run, "queries"):
         with suppress(InputError):  # The run has not kept its model.
@@ -94,19 +84,8 @@ def _result_lines(run: Any) -> Iterator[tuple[str, str]]:
                 yield "point", f"[{few((f'{value:.6g}' for value in point), MOST_COORDINATES)}]"
 
     costs = dict.fromkeys([*CLOCKS, *default_costs([run]), "bytes", "epsilon", "wall_seconds"])
-    if spent := [f"{name} {_as_text(name, run.last(name))}" for name in costs if has_spent(run, name)]:
+    if spent := [f"{name} {as_text(name, run.last(name))}" for name in costs if has_spent(run, name)]:
         yield "costs", "; ".join(spent)
-
-
-def _units_of(metric: str, fitted: Any) -> tuple[float, str]:
-    """Return the factor that converts an error on scaled targets to their raw units, and words that say so."""
-    if fitted is None or fitted.preparation.target_scale == 1:
-        return 1.0, ""
-    scale, target = fitted.preparation.target_scale, fitted.preparation.label or "the target"
-    score = parts["score"] if (parts := score_in(metric)) else metric
-    if score == "loss" and fitted.outputs.has_squared_loss:
-        return scale**2, f" in squared units of {target}"
-    return (scale, f" in units of {target}") if score == "mae" else (1.0, "")
 
 
 def _print_answer(result: Any, n_lines_below: int) -> None:
@@ -186,10 +165,3 @@ def _note_lines(result: Any, further: Iterable[str]) -> list[str]:
     notes += [*notes_on_versions(result.runs), *further]
     lines = [labelled("note", note, sys.stdout) for note in dict.fromkeys(notes) if note not in ANNOUNCED]
     return lines + [wrapped(line, sys.stdout) for line in statement(result.facts)]
-
-
-def _as_text(name: str, value: float) -> str:
-    """Return a value of the column `name`: a count with all its digits, and any other with at least four."""
-    is_count = column_of(name).kind != "metric" and float(value).is_integer()
-    value = with_guarantee_kept(name, value, digits=4)  # This rounds a privacy loss up, and leaves other values.
-    return f"{value:,.0f}" if is_count or 1000 <= abs(value) < 1e9 else f"{value:.4g}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,8 @@ from fedsim.data.encoding import GAP, UNKNOWN, are_numbered, one_hot_matrix
 from fedsim.data.files import libsvm_like, npz_arrays
 from fedsim.data.preparation import Preparation
 from fedsim.data.ranges import within_intervals
-from fedsim.data.readers.arrow import frame_table, named_columns
+from fedsim.data.readers.arrow import frame_columns, frame_table, named_columns
+from fedsim.data.readers.categories import declared_categories
 from fedsim.data.readers.csv_layout import MISSING
 from fedsim.data.readers.csv_table import cleaned_text
 from fedsim.data.readers.formats import table_columns
@@ -28,6 +29,7 @@ from fedsim.errors import InputError, did_you_mean, few
 
 NUMBERS_PER_BLOCK = 1 << 17  # A block stays in the processor's cache during all steps.
 ROWS_PER_SPARSE_BLOCK = 1 << 14
+BOOLEANS = {"false": 0, "0": 0, "true": 1, "1": 1}
 TYPES = {"real": "real numbers", "whole": "whole numbers", "bytes": "bytes (uint8)"}
 
 # The number of rows, and a function that returns the encoded and filled features of some of them.
@@ -69,11 +71,20 @@ def input_blocks(rows: Any, fitted: Preparation, takes_sparse: bool) -> Iterator
 
 
 def _of_table(rows: Any, fitted: Preparation) -> Encoded:
-    cells, notes = like_training.coded(_columns(rows, fitted), fitted.columns, "new rows")
+    columns = _columns(rows, fitted)
+    known = {key: levels and _spelled_like(levels, columns[key]) for key, levels in fitted.columns.items()}
+    cells, notes = like_training.coded(columns, known, "new rows")
     for note in notes:
         warnings.warn(f"predict: {note}", stacklevel=2)
     for key, levels in fitted.columns.items():
         if levels is not None and (is_gap := cells[key] == GAP).any():
+            is_doubtful = not (isinstance(rows, Path) or fitted.has_lost_markers)
+            if is_doubtful and (lost := sorted({"None", *MISSING}.intersection(levels))):
+                warnings.warn(
+                    f"predict: column {key!r} has missing cells, and pandas reads its category {lost[0]!r} as one. If"
+                    " that has happened, pass the file itself, or read it with keep_default_na=False",
+                    stacklevel=2,
+                )
             category = _fill_of(key, fitted, row=int(is_gap.argmax()))
             cells[key][is_gap] = UNKNOWN if category is None else levels.index(category)
 
@@ -82,6 +93,16 @@ def _of_table(rows: Any, fitted: Preparation) -> Encoded:
         return _without_gaps(features, fitted, block.start)
 
     return len(next(iter(cells.values()))), encoded
+
+
+def _spelled_like(levels: Sequence[str], cells: NDArray[Any]) -> Sequence[str]:
+    """Respell the categories of a boolean column, which are words in a text file, and 0 and 1 in other formats."""
+    numbers = [BOOLEANS.get(level.lower()) for level in levels]
+    if None in numbers or len(set(numbers)) < len(numbers):
+        return levels
+    spellings, _ = declared_categories("boolean", cells, "new rows")
+    by_number = {BOOLEANS.get(text.lower()): text for text in spellings}
+    return [level if level in spellings else by_number.get(k, level) for level, k in zip(levels, numbers, strict=True)]
 
 
 def _columns(rows: Any, fitted: Preparation) -> dict[str, NDArray[Any]]:
@@ -158,6 +179,8 @@ def _of_array(rows: Any, fitted: Preparation) -> Encoded:
     elif fitted.columns and hasattr(rows, "columns"):
         rows = _selected(rows, fitted)
     matrix = as_matrix(rows)
+    if matrix.dtype == object and hasattr(rows, "columns"):  # Nullable or mixed types of numbers give objects.
+        matrix = np.column_stack([*frame_columns(rows).values()])
     if list(matrix.shape[1:]) != shape or not matrix.ndim:
         raise InputError(f"got the shape {list(matrix.shape)}. Give rows of the shape {shape}, as in training")
     if matrix.dtype.kind not in "fiub":
@@ -214,7 +237,7 @@ def _without_gaps(features: Any, fitted: Preparation, first_row: int) -> Any:
         name, own = fitted.encoded_names[place], gaps[places[gaps] == place]
         if (is_infinite := np.isinf(values[own])).any():
             raise InputError(f"column {name!r} is infinite in row {first_row + rows[own[is_infinite][0]]}. Correct it")
-        values[own] = _fill_of(name, fitted, row=first_row + rows[own[0]])
+        values[own] = _fill_of(name, fitted, row=first_row + int(rows[own[0]]))
     return as_csr_or_dense(entries, stays_sparse=True) if is_sparse(features) else entries
 
 

@@ -46,6 +46,6 @@ def of_worst_node(notes: Mapping[str, Note]) -> Note:
     worst = under(f"data: {title}", notes[title])
     if len(notes) == 1:
         return worst
-    others = f"This is the {'worst' if worst.share else 'first'} of {len(notes)} such nodes"
+    others = f"This is the {'worst share' if worst.share else 'first'} of {len(notes)} such nodes"
     total = f", which have {sum(note.amount for note in notes.values())} in all" if worst.amount else ""
     return Note(f"{worst}. {others}{total}", f"{worst.discreet}. {others}")

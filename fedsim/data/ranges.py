@@ -143,7 +143,8 @@ class Ranges:
         return data
 
     def _notes_on_clipping(self, data: Data, columns: Mapping[str, NDArray[Any]]) -> list[str]:
-        is_clipped = {name: values != values.clip(*self.interval(name) or ()) for name, values in columns.items()}
+        bounds = {name: interval for name in columns if (interval := self.interval(name))}
+        is_clipped = {name: (columns[name] < low) | (columns[name] > high) for name, (low, high) in bounds.items()}
 
         def of(records: slice) -> list[str]:
             cells = {name: mask[records] for name, mask in is_clipped.items()}

@@ -169,7 +169,9 @@ def _other_codes(name: str, levels: Sequence[str], counts: NDArray[Any], title: 
     odd = np.flatnonzero(is_replaced & (occurs.sum(axis=1) > 1))
     if not len(odd):
         return None
-    own, common = (few((repr(levels[k]) for k in np.flatnonzero(mask)), 5) for mask in (occurs[odd[0]], is_common))
+    own, common = (
+        few((repr(levels[k]) for k in np.flatnonzero(mask).tolist()), 5) for mask in (occurs[odd[0]], is_common)
+    )
     return _note(name, odd, title, f"has {own}, but {common} at most nodes", "If these mean the same, write them alike")
 
 
@@ -184,7 +186,7 @@ def notes_on_indices(has_zero: NDArray[np.bool_], widths: NDArray[np.int64], tit
     """Return a note if the LIBSVM files with the index 0 end just one index before those without it."""
     if has_zero.all() or not has_zero.any() or widths[has_zero].max() + 1 != widths.max():
         return []
-    from_0, from_1 = (few(map(title, np.flatnonzero(mask)), 3) for mask in (has_zero, ~has_zero))
+    from_0, from_1 = (few(map(title, np.flatnonzero(mask).tolist()), 3) for mask in (has_zero, ~has_zero))
     return [
         f"data: the indices seem to start at 0 for {from_0}, but at 1 for {from_1}, which would shift their features."
         " Save all files alike"

@@ -26,6 +26,7 @@ from fedsim.errors import InputError, printable
 from fedsim.results.advice import common_advice
 from fedsim.results.ending import Ending
 from fedsim.results.folder import EXTENSION, RUN, SCENARIO, RunFolder, read_facts
+from fedsim.results.result_line import course_of
 from fedsim.results.trials import offsets_in, row_of
 from fedsim.system.locks import is_abandoned
 
@@ -57,8 +58,11 @@ class _Folder:
         return str(self.folder)
 
     def __str__(self) -> str:
-        """Return the text of `fedsim.answer` for this folder, so that `print` shows it."""
-        return str(fedsim.answer(load(self.folder)))
+        """Return the text of `fedsim.answer` for this folder, and a single run's comparison with a constant."""
+        result = load(self.folder)
+        runs = [run for run in result.runs if run.observations] if len(result.runs) == 1 else []
+        lines = [course_of(run, name) for run in runs for name in run.facts.get("constant", ()) if run.has(name)]
+        return "\n".join([str(fedsim.answer(result)), *map(printable, lines)])
 
     def _repr_mimebundle_(self, **_: Any) -> dict[str, str]:
         """Show the answer and a curve in a notebook, or the answer in IPython."""

@@ -198,7 +198,7 @@ def test_each_kind_of_note_has_its_total_and_its_worst_site():
     """Small gaps at seven sites do not hide that the eighth loses nearly all its records."""
     tables = [ODD.assign(age=ODD.age.mask(ODD.index < n_gaps)) for n_gaps in [1] * 7 + [116]]
     (note,) = loaded(tables, missing="drop").notes
-    assert re.search(r"node 7 \(site7.csv\): 116 of 120 records.*worst of 8 such nodes, which have 123", note)
+    assert re.search(r"node 7 \(site7.csv\): 116 of 120 records.*worst share of 8 such nodes, which have 123", note)
 
 
 @pytest.mark.parametrize("odd", [0, 2])

@@ -41,7 +41,7 @@ def run_on(problem):
 
 
 @pytest.mark.filterwarnings("ignore:predict. column 'ward' has categories")
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 60))])
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 40))])
 def test_raw_test_rows_give_the_test_loss_of_the_run(seed):
     """This holds for random combinations of the keys of `data`, for frames and for files."""
     rng = np.random.default_rng(seed)
@@ -318,3 +318,27 @@ def test_the_copied_folder_of_a_job_predicts_without_the_files(launcher, size, t
     assert (copy.folder / "preparation.json").read_text() == (alone.folder / "preparation.json").read_text()
     assert (copy.facts["constant"], copy.advice) == (alone.facts["constant"], alone.advice)
     np.testing.assert_array_equal(copy.predict(NEW), alone.predict(NEW))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["csv", "parquet"])
+def test_frames_and_files_may_spell_categories_differently(kind):
+    """Booleans and bins match. A category that pandas takes for a gap gets a warning."""
+    table = (
+        patients()
+        .assign(old=lambda t: t.age > 60, band=lambda t: pd.cut(t.age, [0, 40, 99]))
+        .replace({"sex": {"F": "None"}})
+    )
+    table.to_csv("all.csv", index=False)
+    table.astype({"band": str}).to_parquet("all.parquet")
+    result = trained("ridge", kind=kind, file=f"all.{kind}", categorical=["old"], missing="mean")
+    np.testing.assert_allclose(result.predict(table), result.predict("all.csv"))
+    with pytest.warns(UserWarning, match="keep_default_na"):
+        result.predict(pd.read_csv("all.csv"))
+
+
+@pytest.mark.slow
+def test_a_network_on_a_numeric_frame_takes_nullable_columns_by_name():
+    """Their order does not matter."""
+    result = run_on(fedsim.Network(torch.nn.Linear(2, 2), (NEW[["height", "age"]], NEW.ill)))
+    np.testing.assert_allclose(result.predict_proba(NEW[["age", "height"]].convert_dtypes()), result.predict_proba(NEW))

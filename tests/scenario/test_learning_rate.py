@@ -112,7 +112,7 @@ PRIVATE = {"problem": TABLE, "privacy": {"epsilon": 1, "delta": 1e-5}}
             {"kind": "fedavg", "lr": 0.1},
             {"algorithm": SGD},
             {"problem": TABLE},
-            "problem.weights: the default is uniform because of B. Alone, A would have samples",
+            "problem.weights: the default is uniform because of B. In a separate study, A would have samples",
         ),
     ],
 )

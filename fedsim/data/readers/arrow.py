@@ -104,6 +104,9 @@ def _array(column: pyarrow.ChunkedArray) -> NDArray[Any]:
     """Return a column as numbers, or as texts with None for missing cells. Other types stay as they are."""
     from pyarrow import types
 
+    # The bins of `pandas.cut` get the text that they have in a CSV file.
+    if types.is_dictionary(column.type) and getattr(column.type.value_type, "extension_name", "") == "pandas.interval":
+        return np.concatenate([*map(_bins_as_text, column.chunks)])
     # Arrow's dictionary type stores categories. Those that are no text are expanded to plain values.
     if types.is_dictionary(column.type) and not is_text(column.type.value_type):
         column = column.cast(column.type.value_type)
@@ -121,6 +124,11 @@ def _array(column: pyarrow.ChunkedArray) -> NDArray[Any]:
     if types.is_floating(kind) or types.is_decimal(kind):
         return column.cast("float64", safe=False).to_numpy()
     return column.to_numpy()
+
+
+def _bins_as_text(bins: Any) -> NDArray[Any]:
+    intervals = bins.type.value_type.to_pandas_dtype().__from_arrow__(bins.dictionary)
+    return np.array([*map(str, intervals), None], object)[bins.indices.fill_null(-1).to_numpy()]
 
 
 def _integer_array(column: pyarrow.ChunkedArray) -> NDArray[Any]:

@@ -179,7 +179,7 @@ class Table:
         if not (source.bias and (overrides := self.free_intercept())):
             return []
         if data.classes and PENALISE_BIAS in overrides:
-            return [Finding("the penalty on the intercept makes a rare class far too likely", overrides)]
+            return [Finding("the penalty on the intercept makes a rare class too likely", overrides)]
         if self._is_harmful(self._shrinkage() ** 2):
             return [Finding("the penalty pulls the intercept far from the mean of the labels", overrides)]
         return []

@@ -1,0 +1,46 @@
+"""The sentence on one metric of a run, in the units of its target, and next to the score of a constant."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from fedsim.columns import column_of, score_in, with_guarantee_kept
+from fedsim.results.folder import PREPARATION
+
+
+def course_of(run: Any, name: str) -> str:
+    """Return a metric's first and last value as a sentence without its full stop."""
+    fitted = None
+    if (run.folder / PREPARATION).exists():
+        from fedsim.results.preparation_file import read_fitted  # This imports torch.
+
+        fitted = read_fitted(run.folder)
+    factor, units = _units_of(name, fitted)
+    values = run.column(name)[~np.isnan(run.column(name))]
+    course = f"went from {as_text(name, factor * values[0])} to" if len(values) > 1 else "is"
+    text = f"{name} {course} {as_text(name, factor * run.last(name))}{units}"
+    if (constant := run.facts.get("constant", {}).get(name)) is not None:
+        is_better = run.last(name) > constant if name == "test_accuracy" else run.last(name) < constant
+        verdict = "; a constant has" if is_better else ", which is no better than a constant with"
+        text += f"{verdict} {as_text(name, factor * constant)}"
+    return text
+
+
+def _units_of(metric: str, fitted: Any) -> tuple[float, str]:
+    """Return the factor that converts an error on scaled targets to their raw units, and words that say so."""
+    if fitted is None or fitted.preparation.target_scale == 1:
+        return 1.0, ""
+    scale, target = fitted.preparation.target_scale, fitted.preparation.label or "the target"
+    score = parts["score"] if (parts := score_in(metric)) else metric
+    if score == "loss" and fitted.outputs.has_squared_loss:
+        return scale**2, f" in squared units of {target}"
+    return (scale, f" in units of {target}") if score == "mae" else (1.0, "")
+
+
+def as_text(name: str, value: float) -> str:
+    """Return a value of the column `name`: a count with all its digits, and any other with at least four."""
+    is_count = column_of(name).kind != "metric" and float(value).is_integer()
+    value = with_guarantee_kept(name, value, digits=4)  # This rounds a privacy loss up, and leaves other values.
+    return f"{value:,.0f}" if is_count or 1000 <= abs(value) < 1e9 else f"{value:.4g}"
