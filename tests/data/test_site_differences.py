@@ -191,7 +191,8 @@ def test_an_earlier_folder_keeps_its_reading_of_a_listed_category(monkeypatch):
     write_facts(Path("old/run.json"), facts)
     resumed = fedsim.resume("old")
     assert resumed.digest == with_gaps.digest != fedsim.run(sections).digest
-    np.testing.assert_array_equal(resumed.predict_proba("site2.csv"), with_gaps.predict_proba(ODD.replace({"F": ""})))
+    ODD.replace({"F": ""}).to_csv("gaps.csv", index=False)
+    np.testing.assert_array_equal(resumed.predict_proba("site2.csv"), with_gaps.predict_proba("gaps.csv"))
 
 
 def test_each_kind_of_note_has_its_total_and_its_worst_site():
