@@ -18,6 +18,7 @@ import urllib.request
 import zipfile
 import zlib
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from inspect import getdoc
 from pathlib import Path
@@ -119,7 +120,7 @@ def listing() -> str:
 
 
 def fetch(name: str) -> Path:
-    """Download a data set into the cache, and return its folder.
+    """Download a data set into the cache, unless its files are there and intact. Return its folder.
 
     Raises:
         InputError: the data set is unknown, is already installed, or cannot be downloaded automatically.
@@ -127,6 +128,9 @@ def fetch(name: str) -> Path:
     """
     origin = origin_of(name)
     target = _folder_of(name)
+    with suppress(InputError):  # Some file is missing or damaged.
+        if origin.files and all(path.parent == target for path in files(name).values()):
+            return target
     _check_is_downloadable(name, origin, target)
     target.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=target.parent, prefix=f".{name}-") as temporary:
