@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+from sklearn.datasets import load_breast_cancer
 from sklearn.linear_model import Lasso
 from sklearn.model_selection import train_test_split
 from support.launching import cli
@@ -84,6 +85,14 @@ def test_an_unfinished_lasso_is_advised_until_it_has_its_coefficients(metrics):
     right = Lasso(1, max_iter=10**5).fit((X - X.mean(0)) / X.std(0), y).coef_
     assert np.linalg.norm(result.model()[:8] - right) < 0.1 * np.linalg.norm(right)
     assert not result.advice
+
+
+@pytest.mark.slow
+def test_nearly_separable_records_get_no_longer_horizon():
+    """Without a penalty, their distant optimum overfits."""
+    X, y = load_breast_cancer(return_X_y=True)
+    problem = {"kind": "logistic", "data": (X, y, {"normalise": "columns", "bias": True, "held_out": 0.25})}
+    assert not fedsim.run(scenario(), problem=problem, schedule={"horizon": 2000}, record={"every": 100}).advice
 
 
 def test_a_tiny_step_gets_a_larger_one():

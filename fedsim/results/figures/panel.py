@@ -195,7 +195,7 @@ def draw_line(axis: Axes, runs: Sequence[Result], metric: str, cost: str, label:
     healthy_runs = [run for run in runs if not broke_off(run)]
     if lacks_cost(healthy_runs, cost):
         final_value = float(np.median([run.last(metric) for run in healthy_runs]))
-        axis.axhline(final_value, label=label, color=look.colour, linestyle="--")
+        axis.axhline(final_value, label=label, **look.line)
         return
     median_band = band(healthy_runs, metric, cost, logarithmic)
     if median_band is None:

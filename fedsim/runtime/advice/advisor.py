@@ -161,7 +161,7 @@ class Advisor:
                 if is_raw or (step and L and step > 2 / L):
                     return self.after_growth("loss", has_overflowed=False)
                 return self._overshooting_start()
-        return self.approach.findings() if self.approach else methods.slow_biases(p, values)
+        return self.approach.findings(losses) if self.approach else methods.slow_biases(p, values)
 
     def _overshooting_start(self) -> list[Finding]:
         algorithm = self._prepared.algorithm

@@ -93,9 +93,12 @@ class Approach:
         if seen.ending:  # The user has chosen this goal or limit.
             self._by_mark.clear()
 
-    def findings(self) -> list[Finding]:
-        """Return the advice of a larger step or a longer horizon, if the run needs it."""
+    def findings(self, losses: list[float]) -> list[Finding]:
+        """Return the advice of a larger step or a longer horizon, if a run with these losses needs it."""
         p = self._prepared
+        # A small loss shows nearly separable records, on which a longer run would only overfit.
+        if self._may_lack_optimum() and not (losses and losses[-1] > losses[0] / 3):
+            return []
         # With few points, the noise of minibatches could look like progress.
         fewest = 3 if p.algorithm.declared_batch is None else 5
         n_points = max(fewest, sum(2 * mark >= N_MARKS for mark in self._by_mark))
