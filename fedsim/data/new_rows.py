@@ -180,7 +180,7 @@ def _of_array(rows: Any, fitted: Preparation) -> Encoded:
         rows = _selected(rows, fitted)
     matrix = as_matrix(rows)
     if matrix.dtype == object and hasattr(rows, "columns"):  # Nullable or mixed types of numbers give objects.
-        matrix = np.column_stack([*frame_columns(rows).values()])
+        matrix = as_matrix(np.column_stack([*frame_columns(rows).values()]))
     if list(matrix.shape[1:]) != shape or not matrix.ndim:
         raise InputError(f"got the shape {list(matrix.shape)}. Give rows of the shape {shape}, as in training")
     if matrix.dtype.kind not in "fiub":

@@ -36,7 +36,8 @@ def is_judged(p: Prepared) -> bool:
     """Return whether a run is reported, is not private, and trains on the table or the arrays of its user."""
     if p.setting.privacy is not None or p.scenario.is_tuning or not fitted_of(p.problem, is_private=False):
         return False
-    return p.scenario.provided.problem is not None or isinstance(options_of(p).data, FileSource | Arrays)
+    source = getattr(options_of(p), "data", None)  # A custom class may return a built-in problem.
+    return p.scenario.provided.problem is not None or isinstance(source, FileSource | Arrays)
 
 
 def constant_scores(p: Prepared) -> dict[str, float]:
