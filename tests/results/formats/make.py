@@ -16,6 +16,7 @@ from pathlib import Path
 
 import fedsim
 from fedsim.errors import Stopped
+from fedsim.results.folder import write_facts
 
 RIDGE = {"kind": "ridge", "l2": 0.5, "data": {"kind": "synthetic_regression", "samples": 12, "dim": 4}}
 CLASSES = {"kind": "synthetic_classification", "samples": 12, "dim": 4, "classes": 3}
@@ -137,7 +138,6 @@ def main(root: Path) -> None:
     expected = {}
     for name, sections in RUNS.items():
         scenario = {"name": name, **sections, **COMMON}
-        # Results contain the path of the working directory. Once it is gone, they find their data in `root`.
         with tempfile.TemporaryDirectory() as scratch:
             shutil.copytree(data, Path(scratch, "data"))
             os.chdir(scratch)
@@ -145,9 +145,12 @@ def main(root: Path) -> None:
             with suppress(Stopped):
                 fedsim.run(scenario, folder=root / "interrupted" / name, progress=interrupt)
             os.chdir("/")
+        # Results name their working directory, which is gone. They then find their data in `root`.
+        folder = root / "interrupted" / name
+        write_facts(folder / "run.json", {**fedsim.load(folder).facts, "base": "/"})
         del last["wall_seconds"]
         expected[name] = {key: value for key, value in last.items() if isinstance(value, int | float)}
-        assert fedsim.load(root / "interrupted" / name).status == "interrupted"
+        assert fedsim.load(folder).status == "interrupted"
     _kill_in_the_middle(root / "killed")
     fedsim.run(STUDY, folder=root / "study")
     fedsim.sweep(SWEEP, folder=root / "sweep")
