@@ -245,7 +245,7 @@ class DADAO(DynamicsAlgorithm):
         if self.batch is not None:
             unmet.append("gradients are stochastic")
         if changed_constants:
-            unmet.append(f"set in the scenario instead of derived: {', '.join(changed_constants)}")
+            unmet.append(f"the scenario overrides Theorem 4's choice of {', '.join(changed_constants)}")
         return tuple(unmet)
 
 

@@ -48,9 +48,9 @@ def warnings_on_changed_weights(parts: Sequence[Variant], base: Path) -> Iterato
     affected = [part for part in prefer_samples if _uses_default_weights(part, base)]
     if prefer_uniform and affected:
         yield (
-            f"problem.weights: the default is uniform because of {_method_names(prefer_uniform)}."
-            f" In a separate study, {_method_names(affected)} would have samples."
-            " Set problem.weights to choose the objective of all variants"
+            f"problem.weights: all nodes count equally, because this is the default of {_method_names(prefer_uniform)}."
+            f" In a separate study, {_method_names(affected)} would weight them by their numbers of records."
+            " Set problem.weights to uniform or samples, to choose the objective of all variants"
         )
 
 
@@ -68,7 +68,7 @@ def _uses_default_weights(part: Variant, base: Path) -> bool:
 
 
 def _method_names(parts: Sequence[Variant]) -> str:
-    return few([*dict.fromkeys(part.method_name or "the method" for part in parts)])
+    return few([*dict.fromkeys(repr(part.method_name) if part.method_name else "the method" for part in parts)])
 
 
 def with_weights(section: Mapping[str, Any], weights: str | None, base: Path) -> dict[str, Any]:

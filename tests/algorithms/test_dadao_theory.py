@@ -139,7 +139,7 @@ def test_dadaos_constants_follow_from_a_given_nu():
         assert values[name].value == pytest.approx(value, rel=1e-12)
         assert values[name].formula != "from the scenario"
     assert [values[name].formula for name in ("nu", "gamma")] == ["from the scenario"] * 2
-    assert DADAO(nu=nu).resolve(where).guarantee(where).broken == ("set in the scenario instead of derived: nu",)
+    assert DADAO(nu=nu).resolve(where).guarantee(where).broken == ("the scenario overrides Theorem 4's choice of nu",)
 
 
 @pytest.mark.slow

@@ -78,7 +78,7 @@ def test_lr_reaches_schedules_other_optimisers_and_objects():
         ({"kind": "extra", "lr": 0.1, "eta": 0.2}, "algorithm.lr: it is another name of algorithm.eta"),
         ({"kind": "fedavg", "lr": 0.1, "optimiser": {"kind": "sgd", "step": 1}}, "another name of algorithm.optimiser"),
         ({"kind": "admm", "lr": 0.1}, "algorithm.lr: ADMM has no step size"),
-        ({"kind": "fedavg"}, "this key is missing. Set the step size lr, or let fedsim tune it with `base"),
+        ({"kind": "fedavg"}, "missing. Set the step size, which every method also accepts as algorithm.lr, or let"),
         ({"kind": "feddyn", "lr": 0.1}, "algorithm.alpha: this key is missing. Set it, or let fedsim tune it"),
     ],
 )
@@ -112,7 +112,7 @@ PRIVATE = {"problem": TABLE, "privacy": {"epsilon": 1, "delta": 1e-5}}
             {"kind": "fedavg", "lr": 0.1},
             {"algorithm": SGD},
             {"problem": TABLE},
-            "problem.weights: the default is uniform because of B. In a separate study, A would have samples",
+            "count equally, because this is the default of 'B'. In a separate study, 'A' would weight them by their",
         ),
     ],
 )
@@ -152,7 +152,7 @@ def test_all_cells_of_a_sweep_have_the_same_objective(axes):
     sections = {"topology": {"kind": "server", "n": 4}, "problem": TABLE}
     study = loaded(FEDAVG, sweep=axes, **sections)
     assert [run.components["problem"].weights for run in study.runs] == ["uniform", "uniform"]
-    assert sum("the default is uniform because of" in warning for warning in study.warnings) == 1
+    assert sum("all nodes count equally, because" in warning for warning in study.warnings) == 1
     with_chosen_weights = loaded(FEDAVG, sweep=axes | {"problem.weights": ["samples"]}, **sections)
     assert not any("problem.weights" in warning for warning in with_chosen_weights.warnings)
 
