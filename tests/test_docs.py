@@ -26,6 +26,7 @@ WRITTEN = [
         "custom-algorithms",
         "execution",
         "files",
+        "glossary",
         "limits",
         "network",
         "predictions",
