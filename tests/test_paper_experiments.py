@@ -67,3 +67,39 @@ def test_the_condition_numbers_come_from_the_problems(papers):
     ]
     conditions = [papers.conditioning(each)["condition"] for each in settings]
     assert conditions == pytest.approx(sorted(stored["condition"].unique()))
+
+
+def test_the_stored_errors_of_the_rate_are_means_over_all_rounds(tmp_path, papers):
+    """A new run with 500 records repeats the stored value of each method."""
+    scenario = yaml.safe_load((ROOT / "scenarios" / "paper" / "diff2-rate.yaml").read_text())
+    variants = {name: changes for name, changes in scenario["variants"].items() if changes["problem.records"] == 500}
+    runs = fedsim.run({**scenario, "variants": variants, "seeds": 1}, folder=tmp_path / "run").runs
+    stored = pd.read_csv(ROOT / "docs" / "papers" / "diff2-rate.csv").set_index(["variant", "seed"])["stationarity"]
+    assert len(runs) == 2
+    for run in runs:
+        errors = run.metrics["stationarity"]
+        assert len(errors) == run.settings["schedule"]["horizon"] + 1
+        assert errors.mean() == pytest.approx(stored[run.variant, run.seed], rel=1e-3)
+
+
+def test_the_slope_of_a_grid_takes_the_best_cell_of_each_size(papers):
+    """One step is best for 10 records and the other for 1,000, so the slope is that of neither."""
+    curves = pd.DataFrame({"step": [1, 1, 2, 2], "records": [10, 1000] * 2, "stationarity": [1, 0.1, 10, 0.001]})
+    by_cell, best = papers.grid_tables(curves.assign(rounds_per_record=0.4)).values()
+    assert by_cell["slope"].tolist() == pytest.approx([-0.5, -2])
+    assert best["slope"].item() == pytest.approx(-1.5)
+
+
+def test_the_private_tables_average_the_second_half_of_each_run(papers):
+    """The first half only counts for the minimum, and a method's seeds are paired with those of its rival."""
+    rows = [
+        {"variant": f"{method}, epsilon 3", "seed": seed, "round": k, "step": 0.1, "radius": 10}
+        | dict.fromkeys(papers.PRIVATE_METRICS, k * factor)
+        for method, factors in (("DIFF2-GD", {1: 1, 2: 3}), ("DP-GD", {2: 3 * np.e**3, 1: np.e}))
+        for seed, factor in factors.items()
+        for k in (1, 2, 3, 4)
+    ]
+    _, means, p_values, minima, _ = papers.privacy_tables(pd.DataFrame(rows)).values()
+    assert (means["loss"].iloc[0], minima["loss"].iloc[0]) == (7, 2)
+    # The logarithms differ by 1 and 3, so t is 2. With one degree of freedom, it has Cauchy's distribution.
+    assert p_values["loss"].item() == pytest.approx(1 - 2 * np.arctan(2) / np.pi)

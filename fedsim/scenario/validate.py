@@ -316,7 +316,7 @@ def _build_algorithm(values: Mapping[str, Any], base: Path) -> Any:
             # The missing key may be the section that holds the step size, such as `optimiser`.
             if text == MISSING and f"{step_key(cls)}.".startswith(f"{key}."):
                 remedy[LR] = 1e-3
-                text += f". Set the step size, which every method also accepts as {LR}, {OR_TUNE}"
+                text += f". Set the step size, whose other name is {LR}, {OR_TUNE}"
             elif text == MISSING and (axis := space.get(key)):
                 remedy[f"algorithm.{key}"] = axis.start if isinstance(axis, Around) else axis[0]
                 text += f". Set it, {OR_TUNE}" if LR not in remedy else ""

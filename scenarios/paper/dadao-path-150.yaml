@@ -4,7 +4,7 @@ claim: >-
   On a path of 150 nodes, DADAO reaches a precision of 1e-4 with half the gradients and a three-hundredth of the
   communications of ADOM+ with multi-consensus. ADOM+ alone makes no progress. The dual methods MSDA and Continuized
   send less, but Continuized needs 13 times as many (dual) gradients. (Nabli & Oyallon, JMLR 26(207), fig. 4, left;
-  one minute.) All methods have their parameters from theory, without tuning.
+  four minutes.) All methods have their parameters from theory, without tuning.
 seed: 0
 topology: {kind: path, n: 150}
 problem: {kind: least_squares, data: {kind: dadao_regression, dim: 2}}

@@ -78,7 +78,7 @@ def test_lr_reaches_schedules_other_optimisers_and_objects():
         ({"kind": "extra", "lr": 0.1, "eta": 0.2}, "algorithm.lr: it is another name of algorithm.eta"),
         ({"kind": "fedavg", "lr": 0.1, "optimiser": {"kind": "sgd", "step": 1}}, "another name of algorithm.optimiser"),
         ({"kind": "admm", "lr": 0.1}, "algorithm.lr: ADMM has no step size"),
-        ({"kind": "fedavg"}, "missing. Set the step size, which every method also accepts as algorithm.lr, or let"),
+        ({"kind": "fedavg"}, "missing. Set the step size, whose other name is algorithm.lr, or let fedsim tune it"),
         ({"kind": "feddyn", "lr": 0.1}, "algorithm.alpha: this key is missing. Set it, or let fedsim tune it"),
     ],
 )
