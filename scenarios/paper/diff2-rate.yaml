@@ -10,6 +10,7 @@ topology: {kind: server, n: 2}
 problem: {kind: shared_curvature, dim: 10}
 algorithm: {kind: dp_gd, eta: 1.0, clip_grad: 1.5}
 privacy: {epsilon: 3, delta: 1.0e-5}
+schedule: {horizon: 200}
 record: {every: 1, metrics: [stationarity]}
 # The powers are those of the theory. DP-GD has 0.4 n rounds. DIFF2-GD has 0.032 n^(4/3), and the period 0.07 n^(2/3).
 variants:
