@@ -4,6 +4,7 @@ import json
 import shutil
 from pathlib import Path
 
+import pandas as pd
 import pytest
 
 import fedsim
@@ -116,6 +117,16 @@ def test_the_tunings_for_each_seed_of_an_earlier_version_are_read(version, saved
     assert [run.settings["algorithm"]["eta"] for run in study.runs] == steps
     (standing,) = fedsim.answer(study).views[0].standings.variants.values()
     assert standing.tuned.per_seed
+
+
+@pytest.mark.parametrize("version", [version for version in VERSIONS if (FORMATS / version / "fitted").exists()])
+@pytest.mark.parametrize("name", ["linear", "network"])
+def test_a_run_of_an_earlier_version_predicts_without_its_training_data(version, name, tmp_path):
+    """Raw rows with categories and a missing cell get the probabilities that this version gave them."""
+    result = fedsim.load(shutil.copytree(FORMATS / version / "fitted" / name, tmp_path / name))
+    expected = json.loads((FORMATS / version / "predictions.json").read_text())[name]
+    probabilities = result.predict_proba(FORMATS / version / "data" / "3.csv")
+    pd.testing.assert_frame_equal(probabilities, pd.DataFrame(expected))
 
 
 def test_reading_a_missing_run_creates_no_folder(tmp_path):

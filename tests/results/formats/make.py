@@ -2,7 +2,7 @@
 
 Run it with the code of a released version, and add the result as `tests/results/formats/VERSION`. Later versions must
 open, compare, plot and resume these folders. `expected.json` holds the last row of metrics of the same runs without an
-interruption.
+interruption, and `predictions.json` the probabilities that the runs in `fitted` give to the rows of `data/3.csv`.
 """
 
 import json
@@ -11,7 +11,8 @@ import shutil
 import signal
 import sys
 import tempfile
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import fedsim
@@ -86,6 +87,12 @@ RUNS = {
         "schedule": {"horizon": 12},
     },
 }
+# These runs finish, so their folders have the categories and moments of the tables.
+SCALED = {**SITES, "normalise": "columns"}
+FITTED = {
+    "linear": {"kind": "logistic", "l2": 0.1, "data": {**SCALED, "bias": True}},
+    "network": {**NETWORK, "data": SCALED},
+}
 COMMON = {"record": {"every": 2}, "checkpoint": {"every": 5}}
 STUDY = {
     **RUNS["rounds"],
@@ -132,25 +139,38 @@ def _kill_in_the_middle(folder: Path) -> None:
     os.waitpid(child, 0)
 
 
+@contextmanager
+def _beside(data: Path, folder: Path) -> Iterator[None]:
+    """Work next to a temporary copy of `data`, and remove this place from the run that is written to `folder`."""
+    with tempfile.TemporaryDirectory() as scratch:
+        shutil.copytree(data, Path(scratch, "data"))
+        os.chdir(scratch)
+        yield
+        os.chdir("/")
+    # Results name their working directory, which is gone. They then find their data in a folder above their own.
+    write_facts(folder / "run.json", {**fedsim.load(folder).facts, "base": "/"})
+
+
 def main(root: Path) -> None:
     """Write all folders."""
     data = shutil.copytree(Path(__file__).parents[2] / "search" / "sites", root / "data")
     expected = {}
     for name, sections in RUNS.items():
         scenario = {"name": name, **sections, **COMMON}
-        with tempfile.TemporaryDirectory() as scratch:
-            shutil.copytree(data, Path(scratch, "data"))
-            os.chdir(scratch)
+        folder = root / "interrupted" / name
+        with _beside(data, folder):
             last = fedsim.run(scenario, folder=name).metrics.iloc[-1].to_dict()
             with suppress(Stopped):
-                fedsim.run(scenario, folder=root / "interrupted" / name, progress=interrupt)
-            os.chdir("/")
-        # Results name their working directory, which is gone. They then find their data in `root`.
-        folder = root / "interrupted" / name
-        write_facts(folder / "run.json", {**fedsim.load(folder).facts, "base": "/"})
+                fedsim.run(scenario, folder=folder, progress=interrupt)
         del last["wall_seconds"]
         expected[name] = {key: value for key, value in last.items() if isinstance(value, int | float)}
         assert fedsim.load(folder).status == "interrupted"
+    predictions = {}
+    for name, problem in FITTED.items():
+        folder = root / "fitted" / name
+        with _beside(data, folder):
+            result = fedsim.run({"name": name, **RUNS["sites"], "problem": problem}, folder=folder)
+            predictions[name] = result.predict_proba("data/3.csv").to_dict("list")
     _kill_in_the_middle(root / "killed")
     fedsim.run(STUDY, folder=root / "study")
     fedsim.sweep(SWEEP, folder=root / "sweep")
@@ -158,6 +178,7 @@ def main(root: Path) -> None:
     fedsim.sweep(TUNED, folder=root / "tuned")
     fedsim.sweep(PER_SEED, folder=root / "per-seed")
     (root / "expected.json").write_text(json.dumps(expected, indent=1) + "\n")
+    (root / "predictions.json").write_text(json.dumps(predictions, indent=1) + "\n")
 
 
 if __name__ == "__main__":
