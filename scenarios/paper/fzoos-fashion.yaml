@@ -3,7 +3,7 @@ name: fzoos-fashion
 claim: >-
   In an attack on the 784 pixels of 15 images of Fashion-MNIST, FZooS typically needs less than half the queries of
   each rival in its paper. Every seed has another image, and a run ends at its success. (Shu et al., FZooS, 2023,
-  section 6.2; 15 minutes.) It needs `fedsim data get fashion_mnist`. The methods have fixed values, whereas
+  section 6.2; 12 minutes.) It needs `fedsim data get fashion_mnist`. The methods have fixed values, whereas
   `suite/attack` tunes them.
 seeds: 15
 data_seed: each
