@@ -159,19 +159,27 @@ class Holding:
         """Return the value of the process that holds node 0."""
         return self._in_order({0: value} if self.is_held[0] else {})[0]
 
-    def total(self, start: NDArray[Any], term: Callable[[int], Any], combine: np.ufunc = np.add) -> NDArray[Any]:
-        """Return `start + term(0) + term(1) + ...` over all nodes. Each process only computes its own terms.
-
-        `combine` may replace the addition, for example by `np.minimum`.
-        """
+    def total(self, start: NDArray[Any], term: Callable[[int], Any]) -> NDArray[Any]:
+        """Return `start + term(0) + term(1) + ...` over all nodes. Each process only computes its own terms."""
         if self.job and self.job.total_in_order and self.n * start.nbytes > FEW_BYTES:
             self.job.raise_errors_of_others()
-            return self.job.total_in_order(start, term, self._owners(), combine=combine)
+            return self.job.total_in_order(start, term, self._owners())
         total = start.copy()
         terms = map(term, self.nodes.tolist())
         for value in self.of_all(terms) if self.is_partial else terms:
-            combine(total, value, out=total)
+            total += value
         return total
+
+    def extremes(self, low: NDArray[Any], high: NDArray[Any]) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+        """Return the smallest and the largest values of all processes, given those of this one."""
+        own = np.array([low, high], np.float64)
+        own[1] *= -1
+        if self.job and self.job.total_in_order and self.n * own.nbytes > FEW_BYTES:
+            self.job.raise_errors_of_others()
+            least = self.job.total_in_order(own, lambda _: own, np.unique(self._owners()), combine=np.minimum)
+        else:
+            least = np.min(self.gather(own), axis=0)
+        return least[0], -least[1]
 
     def merged(self, values: Iterable[T], merge: Callable[[T, T], T]) -> dict[int, T]:
         """Merge the values of all nodes in pairs, along a fixed binary tree, given one for each held node.

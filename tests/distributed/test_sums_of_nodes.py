@@ -38,11 +38,26 @@ def test_a_sum_has_the_bits_of_a_loop(monkeypatch, owners, shape, dtype, few, la
     def of_rank(transport):
         held = placement(transport, owners).hold()
         own = {node: terms[node] for node in held.nodes}
-        return held.total(start, own.__getitem__), held.total(start, own.__getitem__, np.minimum)
+        return held.total(start, own.__getitem__)
 
-    for total, least in in_ranks(5, of_rank):
+    for total in in_ranks(5, of_rank):
         assert np.array_equal(total, reduce(np.add, terms, start))
-        assert np.array_equal(least, np.min([start, *terms], axis=0))
+
+
+@pytest.mark.parametrize("owners", [[0, 0], MIXED])
+@pytest.mark.parametrize("shape", [(1,), (1, 3, 1), (5000,)])
+def test_every_rank_gets_the_extremes_of_all_nodes(owners, shape):
+    """For wide records, a rank sends its own extremes and one result, however many nodes and ranks there are."""
+    records = np.random.default_rng(0).normal(size=(len(owners), *shape)).astype(np.float32)
+
+    def of_rank(transport):
+        held = placement(transport, owners).hold()
+        return held.extremes(records[held.nodes].min(axis=0), records[held.nodes].max(axis=0)), transport.bytes_sent
+
+    for (low, high), n_bytes in in_ranks(max(owners) + 1, of_rank):
+        assert np.array_equal(low, records.min(axis=0))
+        assert np.array_equal(high, records.max(axis=0))
+        assert n_bytes < 2 * (low.nbytes + high.nbytes) + 5000
 
 
 @pytest.mark.parametrize("size", [2, 12])
