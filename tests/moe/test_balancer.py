@@ -171,7 +171,8 @@ def test_a_compiled_layer_routes_and_counts_the_same():
 def test_a_small_transformer_is_balanced_at_no_cost(capsys):
     """The guide's model learns as well with the bias as without, and its experts are used alike."""
     page = (Path(__file__).parents[2] / "docs" / "guide" / "experts.md").read_text()
-    exec(page.split("```python\n")[-1].split("```")[0], {"__name__": "__main__"})
+    section = page.split("## Balance your own model\n")[1]
+    exec(section.split("```python\n")[1].split("```")[0], {"__name__": "__main__"})
     (plain, far), (same, near) = re.findall(r"loss (\S+), MaxVio (\S+)", capsys.readouterr().out)
     assert float(near) < 0.4 * float(far)
     assert float(same) < 1.05 * float(plain)
