@@ -9,7 +9,7 @@ from typing import TextIO
 
 LABEL = 9  # characters before the text of a labelled line
 # A command stands in backticks, or ends a line that has at most a label before it.
-COMMAND = re.compile(r"`fedsim [^`]*`|^(\w*  +)?fedsim (run|resume|sweep|report|watch|data) .*")
+COMMAND = re.compile(r"`fedsim [^`]*`|^(\w*  +)?fedsim (run|resume|sweep|compare|report|watch|data) .*")
 _GLUE = "\0"  # stands for a space at which no line may break
 
 

@@ -198,6 +198,17 @@ def reaching_row(run: Result, metric: str, goal: float, highest: bool) -> int | 
     return int(later_rows[0]) if len(later_rows) else None
 
 
+def arriving_row(run: Result, metric: str, goal: float, highest: bool) -> int | None:
+    """Return the first observation at which `metric` has improved to `goal`, or None if there is none.
+
+    A start at the goal is no arrival. For example, the consensus error is 0 before the first step.
+    """
+    values = run.column(metric)
+    is_short = values < goal if highest else values > goal
+    has_arrived = ~is_short & ~np.isnan(values) & np.logical_or.accumulate(is_short)
+    return int(has_arrived.argmax()) if has_arrived.any() else None
+
+
 def quartiles(values: Sequence[float]) -> Quartiles:
     """Return the quartiles of some values, or NaNs if there are none."""
     if len(values) == 0:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from statistics import fmean, median, stdev
@@ -83,7 +83,7 @@ class Standing:
         spread: their quartiles, or the reason why there are none.
         state: `beaten` by a margin and a significant test, or for lack of any answer. It is only `behind` if the luck
             of one tuning may explain this. Otherwise, it is `tied` if its results are similar to the best ones, as
-            those of the best variant are, or else `open`.
+            those of the best variant are, or else `open`. A variant `without cost` is no rival for this question.
         p_value: of the two-sided paired t-test against the best variant, or NaN if there is no test.
         doubts: what makes the comparison unfair. A variant with a doubt is never beaten.
         early_limits: the keys of the scenario that have ended runs too early.
@@ -96,7 +96,7 @@ class Standing:
     rank: int
     readings: tuple[Reading, ...]
     spread: Spread
-    state: Literal["beaten", "behind", "tied", "open"]
+    state: Literal["beaten", "behind", "tied", "open", "without cost"]
     p_value: float
     doubts: frozenset[Doubt]
     early_limits: tuple[str, ...]
@@ -154,7 +154,7 @@ class Standings:
 
     @property
     def _sole_leader(self) -> str | None:
-        rivals = self.without_copies()
+        rivals = self.without_copies().with_cost()
         leaders = rivals.leaders
         has_evidence = len(rivals.variants) > 1 and len(leaders) == 1 and len(self.variants[leaders[0]].readings) > 1
         return leaders[0] if has_evidence else None
@@ -170,6 +170,15 @@ class Standings:
     def without_copies(self) -> Standings:
         return replace(self, variants={name: each for name, each in self.variants.items() if not each.same_as})
 
+    def with_cost(self) -> Standings:
+        variants = {name: each for name, each in self.variants.items() if each.state != "without cost"}
+        return replace(self, variants=variants)
+
+    def rivals(self) -> Standings:
+        """Return the standings of the variants that compete. Copies only do if they have no other rival."""
+        distinct = self.without_copies().with_cost()
+        return distinct if len(distinct.variants) > 1 else self.with_cost()
+
     def renamed(self, new_name: Callable[[str], str]) -> Standings:
         return replace(self, variants={new_name(name): standing for name, standing in self.variants.items()})
 
@@ -179,14 +188,38 @@ def judge(
     runs_by_variant: RunsByVariant,
     copies: Mapping[str, str] | None = None,
     origins: Mapping[str, Tuned] | None = None,
+    without_cost: Collection[str] = (),
 ) -> Standings:
     """Rank the variants, and decide for each one whether the best variant clearly beats it.
 
     `copies` maps baselines to those whose results they have; see `copies_among`. `origins` says how the values of
-    each variant were chosen. By default, none was tuned.
+    each variant were chosen. By default, none was tuned. The variants `without_cost` come last, and are not judged,
+    unless there are no others.
     """
     copies = copies or {}
     origins = origins or dict.fromkeys(runs_by_variant, FIXED)
+    rivals = {name: runs for name, runs in runs_by_variant.items() if name not in without_cost} or runs_by_variant
+    copies = {name: original for name, original in copies.items() if name in rivals and original in rivals}
+    variants = _judged_rivals(question, rivals, copies, origins)
+    for name, runs in runs_by_variant.items():
+        if name not in rivals:
+            readings = tuple(Reading(run, None, math.nan, "not recorded") for run in runs)
+            variants[name] = Standing(
+                rank=len(variants) + 1,
+                readings=readings,
+                spread=spread_of(readings),
+                state="without cost",
+                p_value=math.nan,
+                doubts=frozenset(),
+                early_limits=(),
+                tuned=origins[name],
+            )
+    return Standings(question, {name: variants[name] for name in runs_by_variant})
+
+
+def _judged_rivals(
+    question: Question, runs_by_variant: RunsByVariant, copies: Mapping[str, str], origins: Mapping[str, Tuned]
+) -> dict[str, Standing]:
     field = _Field(question, runs_by_variant, copies)
     best = field.ranking[0]
     early_limits = field.early_limits()
@@ -233,7 +266,7 @@ def judge(
     for name in undecided:
         if len(undecided) > 1 and variants[name].is_imprecise:
             variants[name] = replace(variants[name], doubts=doubts[name] | {Doubt.RARELY_OBSERVED})
-    return Standings(question, variants)
+    return variants
 
 
 def has_noise(readings: Sequence[Reading]) -> bool:
@@ -283,13 +316,14 @@ class _Field:
         return not question.highest and has_log_axis(with_values, question.metric)
 
     def _rank(self, name: str) -> tuple[float, ...]:
-        """Return the share of failed seeds, the median score and the mean one.
+        """Return the share of failed seeds, the median answer, which tables show, and the mean score.
 
         Variants that failed on all seeds come last, in the order of their final values. So of the variants that miss a
         target, the one that comes nearest is the best.
         """
         if finite_scores := [score for _, score in self.scores[name] if math.isfinite(score)]:
-            return 1 - len(finite_scores) / len(self.scores[name]), median(finite_scores), fmean(finite_scores)
+            median_answer = median(filter(math.isfinite, self.answers[name]))
+            return 1 - len(finite_scores) / len(self.scores[name]), median_answer, fmean(finite_scores)
         final = self._question.about_final_value()
         final_values = [final.sign * final.value(run) for run in self._runs_by_variant[name]]
         return 1, median(math.inf if math.isnan(value) else value for value in final_values), 0
@@ -486,7 +520,7 @@ def _least_cost(question: Question, reading: Reading) -> float:
     """Return a run's cost to the target if it has arrived just after it was last observed short of it."""
     run, row = reading.run, reading.row
     if row is None:
-        has_missed = reading.reason in ("not reached", "cut short") and run.last(question.cost) > 0
+        has_missed = reading.reason in ("not reached", "left", "cut short") and run.last(question.cost) > 0
         return run.last(question.cost) if has_missed else math.inf
     earlier_rows = np.flatnonzero(~np.isnan(run.column(question.metric)[:row]))
     return _cost_one_round_later(run, question.cost, earlier_rows[-1], row) if len(earlier_rows) else reading.value

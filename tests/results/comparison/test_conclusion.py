@@ -1,4 +1,4 @@
-"""The last line of a study: final values first, and costs only between variants with equal final values."""
+"""The last line of a study: final values first, and costs only if the best final values are equal."""
 
 import numpy as np
 import pytest
@@ -16,13 +16,13 @@ def curve(end, steps=30, noise=0.0, seed=0):
 
 
 def test_a_cheap_variant_that_ends_worse_is_no_winner(tmp_path):
-    """Training alone costs a tenth of the bytes and ends 4 points lower: the sentence names FedAvg, and no cost."""
+    """Training alone costs a tenth of the bytes and ends 4 points lower: the sentence names FedAvg, and its price."""
     runs = [("FedAvg", s, curve(0.637, noise=0.002, seed=s), ACCURACY | {"bytes_each": 100}) for s in range(3)]
     runs += [("alone", s, curve(0.597, noise=0.002, seed=s + 9), ACCURACY) for s in range(3)]
     text = conclusion(study(tmp_path, runs), "test_accuracy", "bytes")
     assert text.startswith("Final test accuracy: FedAvg is best (0.6")
     assert "followed by alone (0.59" in text
-    assert "bytes" not in text
+    assert text.endswith("; in bytes, FedAvg cost 10 times as much as alone")
 
 
 @pytest.mark.slow
@@ -44,7 +44,7 @@ def test_who_ends_worse_beyond_the_noise_is_never_named_first(tmp_path_factory, 
     ]
     text = conclusion(study(tmp_path_factory.mktemp("s"), runs), "test_accuracy", "bytes")
     assert text.index("high") < text.index("low")
-    assert "bytes" not in text
+    assert "bytes to" not in text
 
 
 def test_variants_that_end_alike_are_compared_by_cost(tmp_path):
@@ -53,7 +53,7 @@ def test_variants_that_end_alike_are_compared_by_cost(tmp_path):
     runs += [("B", s, curve(0.8, noise=0.01, seed=s + 9), ACCURACY) for s in range(5)]
     text = conclusion(study(tmp_path, runs), "test_accuracy", "bytes")
     assert "no clear difference between A (0.802) and B (0.8)" in text
-    assert text.endswith("In bytes to test_accuracy >= 0.77: B is best (130), followed by A (600), a saving of 78 %")
+    assert "In bytes to test_accuracy >= 0.77: B is best (130), followed by A (600), a saving of 78 %;" in text
 
 
 def test_rounding_errors_make_no_difference(tmp_path):
