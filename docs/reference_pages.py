@@ -16,7 +16,7 @@ from fedsim.components import registry
 from fedsim.components.factory import keys_of
 from fedsim.problems.parameters import PERCEPTRONS
 from fedsim.scenario.sections import CLASS_BY_SECTION
-from fedsim.scenario.selection import Select
+from fedsim.scenario.selection import DefaultQuestion, Select
 from fedsim.topology.generators import BUILT_IN_GENERATORS, Beside, generator_of_kind, keys_of_kind
 from fedsim.topology.sections import GraphFile, Mixing, Rates
 
@@ -87,6 +87,7 @@ def keys_page() -> str:
         "rates": Rates,
         "mixing": Mixing,
         "select": Select,
+        "question": DefaultQuestion,
         "topology from a file": GraphFile,
     }
     lines = ["# Scenario keys", "", KEYS, ""]

@@ -40,7 +40,7 @@ def summary_on_error(as_json: bool, is_submitted: bool = False) -> Iterator[None
         if folder is None or isinstance(error, InputError):  # There are no results to report.
             raise
         vars(error)["is_submitted"] = is_submitted
-        if as_json and is_rank_zero():
+        if as_json and is_rank_zero() and not vars(error).get("has_printed_result"):
             print_summary(folder)
         if isinstance(error, KeyboardInterrupt) and has_results(folder):
             interrupted = RunError("interrupted")
@@ -68,10 +68,13 @@ def results_folder_hint(error: BaseException) -> str:
     """Return the lines to append to an error message, which say where the run's results are and what to do next.
 
     For a diverged run, they have the folder and the command for a report. For another failure or an interruption, they
-    have the folder and the command to resume. The text is empty for bad input, or if no run was written.
+    have the folder and the command to resume. The text is empty for bad input, if no run was written, and if the
+    result has been printed with these lines.
     """
     folder = folder_of(error)
     if isinstance(error, InputError) or folder is None or not Path(folder).exists():
+        return ""
+    if vars(error).get("has_printed_result"):
         return ""
     if isinstance(error, Diverged):
         return f"\nresults  {folder}\nreport   fedsim report {shell_word(folder)}"

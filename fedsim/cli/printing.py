@@ -4,27 +4,56 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fedsim.cli.job import advised_lines, is_rank_zero
 from fedsim.columns import CLOCKS, column_of
-from fedsim.errors import InputError, few, printable, shell_word
+from fedsim.errors import Diverged, InputError, few, printable, shell_word
 from fedsim.files import writing
 from fedsim.results.folder import to_json
 from fedsim.system.wrapping import labelled, wrapped
+
+if TYPE_CHECKING:
+    from fedsim.results.answer import Answer
 
 LABEL_BY_SUFFIX = {".tex": "table", ".html": "page"}
 MOST_METRICS = 4
 MOST_COORDINATES = 20
 
 
-def print_result(result: Any, as_json: bool, with_figures: bool, arguments: Sequence[str] = ()) -> None:
+@contextmanager
+def result_despite_divergence(as_json: bool, with_figures: bool, is_unchanged: bool = False) -> Iterator[None]:
+    """Print the result of a study in which some runs have diverged, as `print_result` does, and pass the error on."""
+    try:
+        yield
+    except Diverged as error:
+        from fedsim.study.rank_agreement import on_root
+
+        study = error.result
+
+        def print_study() -> bool:
+            if study is None or len(study.runs) < 2:
+                return False
+            print_result(study, as_json, with_figures, is_unchanged=is_unchanged)
+            sys.stdout.flush()  # The error follows on another stream.
+            return True
+
+        # The other ranks must wait, because a launcher ends rank 0 as soon as one of them exits with an error.
+        if error.on_all_ranks:
+            vars(error)["has_printed_result"] = on_root(print_study)
+        raise
+
+
+def print_result(
+    result: Any, as_json: bool, with_figures: bool, arguments: Sequence[str] = (), is_unchanged: bool = False
+) -> None:
     """Print a result, and optionally draw its figures. In a job, only rank 0 does this.
 
-    The answer of a study, or the result of a single run, comes first. The notes and the files follow, and
-    last any advice, as a command with the `arguments` that describe the scenario.
+    The scenario's claim is followed by the answer of a study, or the result of a single run. Then come the notes and
+    the files, and last any advice, as a command with the `arguments` that describe the scenario. `is_unchanged` says
+    that the result is known to be that of the full scenario, without overrides.
     """
     if not is_rank_zero():
         return
@@ -38,9 +67,15 @@ def print_result(result: Any, as_json: bool, with_figures: bool, arguments: Sequ
         print(to_json(summary | ({"advice": advice} if advice else {})))
         return
     from fedsim.parallel.collectives import connected
+    from fedsim.results.comparison.choices import claim_of
 
-    files, notes_on_files = _write_files(result) if with_figures else ([], [])
     is_sweep = "sweep" in result.facts
+    study_answer = None
+    if is_sweep or len(result.runs) > 1:
+        from fedsim.results.answer import answer  # This imports pandas, which a single run does not need.
+
+        study_answer = answer(result)
+    files, notes_on_files = _write_files(result, study_answer) if with_figures else ([], [])
     lines_below = _note_lines(result, notes_on_files)
     if is_sweep:
         from fedsim.study.sweep import counts
@@ -49,13 +84,16 @@ def print_result(result: Any, as_json: bool, with_figures: bool, arguments: Sequ
     lines_below += _file_lines(result.folder, files)
     lines_below += advised_lines(arguments, advice)
 
+    if claim := " ".join(claim_of(result).split()):
+        subject = "The scenario" if is_unchanged else "The full, unchanged scenario"
+        print(labelled("claim", printable(f"{subject} states: {claim}"), sys.stdout), end="\n\n")
     n_processes = connected().size
     if n_processes > 1 and "algorithm" in result.facts:
         print(f"{result.facts['algorithm']} on {n_processes} processes, digest {result.digest}")
         if job := result.facts.get("job"):
             print(f"the run took {job['seconds']:,.1f} s, {100 * job['observation_share']:.0f} % for observations")
-    if is_sweep or len(result.runs) > 1:
-        _print_answer(result, n_lines_below=sum(line.count("\n") + 1 for line in lines_below))
+    if study_answer:
+        _print_answer(study_answer, n_lines_below=sum(line.count("\n") + 1 for line in lines_below))
     if len(result.runs) == 1:
         for label, text in _result_lines(result.runs[0]):
             print(labelled(label, printable(text), sys.stdout))
@@ -88,11 +126,8 @@ def _result_lines(run: Any) -> Iterator[tuple[str, str]]:
         yield "costs", "; ".join(spent)
 
 
-def _print_answer(result: Any, n_lines_below: int) -> None:
+def _print_answer(study_answer: Answer, n_lines_below: int) -> None:
     """Print the answer of a study. A terminal gets what fits on its screen, and a log all variants."""
-    from fedsim.results.answer import answer  # This imports pandas, which a single run does not need.
-
-    study_answer = answer(result)
     if sys.stdout.isatty():
         from fedsim.cli.terminal import print_answer
 
@@ -120,7 +155,7 @@ def _label_of(file: Path) -> str:
     return LABEL_BY_SUFFIX.get(file.suffix, "figure")
 
 
-def _write_files(result: Any) -> tuple[list[Path], list[str]]:
+def _write_files(result: Any, study_answer: Answer | None) -> tuple[list[Path], list[str]]:
     """Write the figures, page and table of a result, as far as it has them. Return the files, and notes on them.
 
     Only a study with baselines gets a page. The table compares several runs. It is left out if there is no figure or
@@ -133,16 +168,18 @@ def _write_files(result: Any) -> tuple[list[Path], list[str]]:
         from fedsim.report.page import write
 
         files.append(write(result.folder))
-    if not files or len(result.runs) == 1:
+    if not files or study_answer is None or len(result.runs) == 1:
         return files, []
 
     # These import pandas.
     from fedsim.results.compare import compare
-    from fedsim.results.comparison.choices import question_of_stop
+    from fedsim.results.comparison.choices import stated_question
     from fedsim.results.comparison.tables import written
 
-    of_stop = question_of_stop(result)
-    target = (of_stop.metric, of_stop.target) if of_stop and of_stop.target is not None else None
+    # The table answers the question that the study states, or else has the costs that the answer compares.
+    is_stated = study_answer.question.is_final and stated_question([result])
+    level, *other_levels = {view.level for view in study_answer.views} or {None}
+    target = None if is_stated or level is None or other_levels else (study_answer.metric, level)
     try:
         text = written(compare(result, to=target), "latex")
     except InputError as error:

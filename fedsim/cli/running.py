@@ -12,7 +12,7 @@ import typer
 
 from fedsim.cli.arguments import Hooks, Json, NoPlot, NoProgress, Overrides, ScenarioFile, ScenarioOrFolder, Short
 from fedsim.cli.job import is_rank_zero, summary_on_error, with_advised_command
-from fedsim.cli.printing import print_result
+from fedsim.cli.printing import print_result, result_despite_divergence
 from fedsim.errors import InputError, printable, shell_word
 from fedsim.results.folder import RUN, SCENARIO, to_json
 
@@ -45,7 +45,14 @@ def run(
     display = run_progress_display(wanted=not (no_progress or as_json), silent=as_json)
     arguments = [str(scenario), *(overrides or ()), *(["--short"] if short else [])]
     arguments += [f"--hook={name}" for name in hook or ()]
-    with summary_on_error(as_json), with_advised_command(arguments), hooks(hook or ()), display as progress:
+    is_unchanged = not (overrides or short)
+    with (
+        summary_on_error(as_json),
+        result_despite_divergence(as_json, with_figures=not no_plot, is_unchanged=is_unchanged),
+        with_advised_command(arguments),
+        hooks(hook or ()),
+        display as progress,
+    ):
         import fedsim.study.run  # On a new installation, this import compiles code.
 
         folder_to_resume = _folder_of_first_attempt(folder) if requeued else None
@@ -55,7 +62,7 @@ def run(
             result = fedsim.study.run.run(
                 scenario, overrides=overrides or (), short=short, folder=folder, progress=progress
             )
-    print_result(result, as_json, with_figures=not no_plot, arguments=arguments)
+    print_result(result, as_json, with_figures=not no_plot, arguments=arguments, is_unchanged=is_unchanged)
 
 
 def _folder_of_first_attempt(folder: Path | None) -> Path | None:
@@ -178,7 +185,7 @@ def sweep(
                 jobs=jobs,
             )
     if cell is None:
-        print_result(result, as_json, with_figures=not no_plot)
+        print_result(result, as_json, with_figures=not no_plot, is_unchanged=not (values or short))
     else:
         _print_single_cell(result, cell, as_json)
 
@@ -258,7 +265,13 @@ def resume(
         trust = _ask_for_trust_if_unsafe(folder)
     display = run_progress_display(wanted=not (no_progress or as_json), silent=as_json)
     arguments = [str(folder / SCENARIO)] if (folder / RUN).exists() else []
-    with summary_on_error(as_json), with_advised_command(arguments), hooks(hook or ()), display as progress:
+    with (
+        summary_on_error(as_json),
+        result_despite_divergence(as_json, with_figures=not no_plot),
+        with_advised_command(arguments),
+        hooks(hook or ()),
+        display as progress,
+    ):
         result = fedsim.study.run.resume(folder, progress=progress, trust=trust, overrides=horizon or ())
     print_result(result, as_json, with_figures=not no_plot, arguments=arguments)
 

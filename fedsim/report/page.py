@@ -22,6 +22,7 @@ from fedsim.report.data import page_data
 from fedsim.report.parts import Table
 from fedsim.report.runs import all_finished, subject
 from fedsim.results.answer import Answer, answer
+from fedsim.results.comparison.choices import claim_of
 from fedsim.results.comparison.curves import final_quartiles, outcome_summary
 from fedsim.results.comparison.grouping import RunsByVariant
 from fedsim.results.comparison.notes import notes_of, overlap_notes
@@ -121,7 +122,7 @@ def live_data(study_answer: Answer, details: str) -> dict[str, Any]:
         status=all_runs[0].outcome if len(all_runs) == 1 else f"{len(all_runs)} runs: {outcome_summary(all_runs)}",
         fine=all_finished(result.runs),  # Otherwise, the status is highlighted.
         headlines=_headlines(study_answer, has_ended, status_sentence),
-        claim=result.facts.get("claim") or next((run.settings.get("claim", "") for run in result.runs), ""),
+        claim=claim_of(result),
         standing="" if has_ended else status_sentence,
         subject=subject(all_runs),
     )

@@ -22,7 +22,19 @@ from fedsim.scenario.selection import MOST_RUNS
 from fedsim.scenario.validate import ValidationErrors
 from fedsim.scenario.variants import Variant
 
-UNSWEEPABLE_KEYS = ("name", "claim", "seed", "seeds", "variants", "baselines", "sweep", "report", "select", "short")
+UNSWEEPABLE_KEYS = (
+    "name",
+    "claim",
+    "seed",
+    "seeds",
+    "variants",
+    "baselines",
+    "sweep",
+    "report",
+    "select",
+    "question",
+    "short",
+)
 NOT_REPORTED = (*UNSWEEPABLE_KEYS, "data_seed")
 _LONGEST_TITLE = 120
 

@@ -21,7 +21,7 @@ from fedsim.scenario.baselines import COMMON_KEYS, known_baselines
 from fedsim.scenario.grid import RANGES
 from fedsim.scenario.overrides import STUDY_ONLY_KEYS, TOP_LEVEL_KEYS
 from fedsim.scenario.sections import CLASS_BY_SECTION
-from fedsim.scenario.selection import MOST_RUNS, Select
+from fedsim.scenario.selection import MOST_RUNS, DefaultQuestion, Select
 from fedsim.topology.sections import GraphFile, Mixing, Rates
 
 FILE = Path(__file__).parents[1] / "schema.json"
@@ -46,7 +46,8 @@ def schema() -> dict[str, Any]:
 
     # The sections refer to the `definitions` of their nested classes, and of parts such as "data" and "compressor".
     definitions: dict[str, Any] = {}
-    for name, cls in {**CLASS_BY_SECTION, "rates": Rates, "mixing": Mixing, "select": Select}.items():
+    of_study = {"select": Select, "question": DefaultQuestion}
+    for name, cls in {**CLASS_BY_SECTION, "rates": Rates, "mixing": Mixing, **of_study}.items():
         properties[name] = _schema_of_class(cls, definitions)
     for part in registry.MODULES:
         definitions[part] = _component_schema(part, definitions)

@@ -1,4 +1,4 @@
-"""The `select` section of a scenario: how the best cell of each variant is selected, and on which seeds."""
+"""The sections `select` and `question`: what a study compares, and how it selects the best cell of each variant."""
 
 from __future__ import annotations
 
@@ -242,6 +242,32 @@ class Select:
         twin = copy(self)
         vars(twin)["_directions"] = score_directions(record)  # An ordinary assignment fails on a frozen dataclass.
         return twin
+
+
+@dataclass(frozen=True)
+class DefaultQuestion:
+    """What the answer of a study compares, unless `select` says so. It tunes nothing, and changes no run.
+
+    Attributes:
+        metric: the metric whose values are compared.
+        to: a precision, such as `distance=1e-10`, instead of `metric`. The costs to reach it are compared.
+        cost: the cost for `to`, such as `communications`, `gradients_per_node` or `round`.
+        best: `lowest` or `highest`. The default is `highest` for accuracies and success rates, and else `lowest`.
+        at: `end`, or the cost at which the values of `metric` are compared, such as `{bytes: 1.0e8}`.
+    """
+
+    metric: str | None = None
+    to: str | dict[str, float] | None = None
+    cost: str | None = None
+    best: Literal["lowest", "highest"] | None = None
+    at: Literal["end"] | dict[str, Positive] = "end"
+
+    def __post_init__(self) -> None:
+        Select(**field_values(self))  # It checks the keys.
+
+    def as_facts(self, record: Any) -> dict[str, Any]:
+        """Return the question as plain data for `study.json`. The section `record` has the directions of scores."""
+        return {**Select(**field_values(self)).with_scores(record).question, "is_default": True}
 
 
 def _error_in(key: str, text: str) -> InputError:

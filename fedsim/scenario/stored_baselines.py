@@ -14,7 +14,7 @@ EXAMPLE = "{tuned: {nids: {algorithm.eta: 0.1}}, unsettled: [nids]}"
 ON_STORED_VALUES = "the baselines have stored values. If you have changed the task, tune them again with baselines=all"
 ON_CHANGED_TASK = "the baselines were tuned for another task. Tune them again with baselines=all, or list some of them"
 # These keys do not change which values are best.
-_NOT_OF_TASK = ("name", "claim", "seeds", "baselines", "record", "keep", "checkpoint", "engine", "short")
+_NOT_OF_TASK = ("name", "claim", "question", "seeds", "baselines", "record", "keep", "checkpoint", "engine", "short")
 _EFFORT = ("trials", "seeds", "per_seed")  # keys of `select`
 
 

@@ -18,7 +18,7 @@ from fedsim.errors import did_you_mean, few, quoted
 from fedsim.scenario.grid import Axes, Axis, Range, axes_of, count_cells, count_values
 from fedsim.scenario.learning_rate import algorithm_class, resolve_lr_key
 from fedsim.scenario.reported import UNSWEEPABLE_KEYS
-from fedsim.scenario.selection import DEFAULT_TRIALS, MOST_RUNS, SEARCH_ONLY_KEYS, Select, tuning_seeds
+from fedsim.scenario.selection import DEFAULT_TRIALS, MOST_RUNS, SEARCH_ONLY_KEYS, DefaultQuestion, Select, tuning_seeds
 from fedsim.scenario.stored_baselines import stored_for
 from fedsim.scenario.tunings import Tuning, tunings_of
 from fedsim.scenario.validate import ValidationErrors
@@ -158,6 +158,22 @@ def _read_select(sections: Mapping[str, Any], uses_builtin_search: bool, errors:
     with errors.collecting():
         return make(Select, section, at=("select",)).with_scores(sections.get("record"))
     return None
+
+
+def read_question(variants: Sequence[Variant], errors: ValidationErrors) -> dict[str, Any]:
+    """Return the section `question` as plain data. The result is empty if it is missing or has errors."""
+    sections = variants[0].sections
+    section = sections.get("question")
+    errors = replace(errors, origin=variants[0].origin)
+    if any(variant.sections.get("question") != section for variant in variants):
+        errors.add(("variants",), "question applies to all variants. Give it once, outside of the variants")
+    elif isinstance(section, Mapping):
+        with errors.collecting():
+            return make(DefaultQuestion, section, at=("question",)).as_facts(sections.get("record"))
+    elif section is not None:
+        examples = "{metric: loss} or {to: distance=1e-6, cost: bytes}"
+        errors.add(("question",), f"got {quoted(section)}. Give a section, such as {examples}")
+    return {}
 
 
 def _read_seeds(sections: Mapping[str, Any], errors: ValidationErrors) -> list[int]:

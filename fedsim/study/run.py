@@ -245,7 +245,7 @@ def _changed_study(folder: Path, overrides: dict[str, Any], short: bool) -> tupl
             f"{folder}: this folder contains results. To compute them for another cluster, add a "
             "setting such as cluster.file=phones; to continue, use `fedsim resume`"
         )
-    if key := next((key for key in overrides if key.partition(".")[0] == "select"), None):
+    if key := next((key for key in overrides if key.partition(".")[0] in ("select", "question")), None):
         raise InputError(
             f"{key}: finished runs cannot get another question or tuning. Run the original scenario with it"
         )
@@ -279,7 +279,7 @@ def _changed_study(folder: Path, overrides: dict[str, Any], short: bool) -> tupl
     # The study keeps its question and its reported keys, so that its figures match the old ones. The stored metric may
     # be the one for tuning, such as `validation_accuracy`, while reports show `test_accuracy`.
     stored = results.facts.get("select") or results.facts.get("question") or {}
-    question = {key: stored[key] for key in ("metric", "best", "at", "to", "cost") if key in stored}
+    question = {key: stored[key] for key in ("metric", "best", "at", "to", "cost", "is_default") if key in stored}
     if question and (stated := stated_question([results])) and stated.metric:
         question["metric"] = stated.metric
     reported = results.facts.get("reported") or ""
@@ -438,7 +438,9 @@ class _SavedRuns:
             else:
                 on_root(partial(_update_study, folder.resolve().parent))
         if divergences:
-            raise Diverged("\n".join(divergences))
+            common_error = Diverged("\n".join(divergences))
+            common_error.on_all_ranks = True
+            raise common_error
         return Result(self.root) if self.is_single_run else end_study(self.root, errors=())
 
     def sweep_source(self, changes: Mapping[str, Any]) -> dict[str, Any] | None:

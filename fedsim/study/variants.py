@@ -142,8 +142,11 @@ def _try_until_valid(study: Study, cells: list[Scenario], object_cache: dict[str
 
 
 def check_question_is_recorded(study: Study, prepared: Prepared) -> None:
-    """Raise an error before the tuning starts if a run would not record what is needed to select the best values."""
-    if study.question:
+    """Raise an error before the tuning starts if a run would not record what is needed to select the best values.
+
+    A default question is no error. The answer drops it, and says so.
+    """
+    if study.question and not study.question.get("is_default"):
         question = Question.stored(study.question)
         _check_metric_is_recorded(question, prepared)
         _check_cost_is_recorded(question, prepared)

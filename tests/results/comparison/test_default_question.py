@@ -1,0 +1,144 @@
+"""The section `question`, and what `fedsim run` prints around an answer."""
+
+import json
+
+import pytest
+from support.written_results import study
+from typer.testing import CliRunner
+
+import fedsim
+from fedsim.cli.main import app
+from fedsim.errors import Diverged, InputError
+from fedsim.results.comparison.tables import written
+from fedsim.scenario.load import load_study
+
+STUDY = {
+    "topology": {"kind": "ring", "n": 4},
+    "problem": {"kind": "quadratic"},
+    "algorithm": {"kind": "nids"},
+    "schedule": {"horizon": 40},
+    "variants": {"slow": {"algorithm.eta": 0.02}, "fast": {"algorithm.eta": 0.1}},
+}
+TO_LEVEL = {"to": "distance=0.01", "cost": "gradients"}
+ASKS_FOR_BYTES = {"question": {"metric": "loss", "best": "lowest", "to": "loss=1", "cost": "bytes"}}
+
+
+def run_command(tmp_path, scenario, *arguments):
+    (tmp_path / "study.yaml").write_text(json.dumps(scenario))
+    folder = tmp_path / f"run{len(list(tmp_path.iterdir()))}"
+    command = ["run", str(tmp_path / "study.yaml"), "--folder", str(folder), "--no-plot", *arguments]
+    return CliRunner().invoke(app, command)
+
+
+def test_a_question_sets_the_answer_and_changes_no_run(tmp_path):
+    """It gives the answer of the same `select`, and the digest of a study without either."""
+    sections = {"plain": {}, "asked": {"question": TO_LEVEL}, "selected": {"select": TO_LEVEL}}
+    plain, asked, selected = (fedsim.run(STUDY | more, folder=tmp_path / name) for name, more in sections.items())
+    assert asked.digest == plain.digest
+    assert fedsim.answer(asked).sentences[0].startswith("gradients to distance <= 0.01: fast (")
+    assert fedsim.answer(asked).sentences == fedsim.answer(selected).sentences
+
+
+def test_a_question_leaves_a_sweep_untuned_and_yields_to_select():
+    """All cells are reported, in the folders that they have without the question."""
+    sweep = STUDY | {"sweep": {"topology.n": [4, 5]}}
+    asked = load_study(sweep | {"question": TO_LEVEL})
+    assert not asked.tuning
+    assert [run.folder for run in asked.runs] == [run.folder for run in load_study(sweep).runs]
+    tuned = load_study(sweep | {"question": TO_LEVEL}, overrides=["select.metric=loss"])
+    assert tuned.question == {"metric": "loss", "best": "lowest", "at": "end"}
+
+
+@pytest.mark.parametrize(
+    ("question", "column"),
+    [({"metric": "test_accuracy"}, "test_accuracy"), (TO_LEVEL | {"cost": "cluster_seconds"}, "cluster_seconds")],
+)
+def test_a_question_about_an_unrecorded_column_is_dropped_with_a_note(tmp_path, question, column):
+    """The answer and the table are then the default ones."""
+    result = fedsim.run(STUDY | {"question": question}, folder=tmp_path)
+    answer = fedsim.answer(result)
+    assert answer.sentences[0].startswith("Final squared distance to optimum: fast")
+    assert f"question has no effect, because the runs of slow, fast do not record {column}." in answer.caveats[0]
+    assert fedsim.compare(result).attrs["metric"] == "distance"
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"question": "loss"}, "question: got 'loss'. Give a section"),
+        ({"question": {"to": "distance=1"}}, "question.cost: missing"),
+        ({"question": {"metric": "loss", "seeds": 3}}, "question.seeds: unknown key"),
+        ({"variants": {"a": {"question.metric": "loss"}, "b": {}}}, "question applies to all variants"),
+        ({"sweep": {"question.metric": ["loss", "distance"]}}, "cannot be swept"),
+    ],
+)
+def test_a_wrong_question_is_an_error(changes, message):
+    """The error names the key of `question`, and not that of `select`."""
+    with pytest.raises(InputError, match=message):
+        load_study(STUDY | changes)
+
+
+def test_the_question_of_a_single_run_gets_a_warning():
+    """It would otherwise be ignored silently."""
+    assert "question has no effect" in load_study(STUDY | {"variants": None, "question": TO_LEVEL}).warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "subject"),
+    [([], "The scenario"), (["--short"], "The full, unchanged scenario"), (["seed=1"], "The full, unchanged scenario")],
+)
+def test_the_claim_is_printed_as_a_statement_of_the_scenario(tmp_path, arguments, subject):
+    """A changed run need not show it."""
+    scenario = STUDY | {"claim": "Longer steps\nare faster.", "short": {"schedule.horizon": 2}}
+    output = run_command(tmp_path, scenario, *arguments).stdout
+    assert f"claim    {subject} states: Longer steps are faster.\n\nFinal squared distance" in output
+
+
+def test_a_study_with_a_diverging_variant_prints_its_answer_and_the_error_once(tmp_path):
+    """The command still fails. With `--json`, it prints one object, which has the answer."""
+    scenario = STUDY | {"seeds": 2, "variants": {**STUDY["variants"], "wild": {"algorithm.eta": 1e6}}}
+    done = run_command(tmp_path, scenario)
+    assert isinstance(done.exception, Diverged)
+    assert str(done.exception).startswith("wild-seed0 (likewise wild-seed1): ")
+    assert (done.output + str(done.exception)).count("the run diverges") == 1
+    assert "fast is best" in done.stdout
+    assert "2 diverged" in done.stdout
+    (panel,) = json.loads(run_command(tmp_path, scenario, "--json").stdout)["answer"]["panels"]
+    assert panel["sentence"].endswith("; wild diverged.")
+
+
+def test_a_run_that_leaves_the_level_did_not_stay_there(tmp_path):
+    """It still counts as not reached, and has no cost in the frame. A start at the level is no arrival."""
+    runs = [("steady", 0, [9, 5, 3, 1, 1]), ("wavy", 0, [9, 0.5, 2, 0.5, 2]), ("rising", 0, [0, 3, 3, 3, 3])]
+    result = study(tmp_path, runs, **ASKS_FOR_BYTES)
+    assert (
+        fedsim.answer(result)
+        .sentences[0]
+        .endswith("; rising did not reach it; wavy (first arrival at 10) did not stay there.")
+    )
+    frame = fedsim.compare(result)
+    assert frame[["reached", "left"]].to_numpy().tolist() == [[1, 0], [0, 1], [0, 0]]
+    assert frame["bytes"].isna().tolist() == [False, True, True]
+    assert "| wavy | 1 | did not stay (1 of 1) |" in written(frame)
+    assert "wavy: it first reached the target at bytes = 10, but did not stay there" in frame.attrs["notes"]
+
+
+def test_training_alone_wins_no_table_by_sending_nothing(tmp_path):
+    """The sentence, the outcomes and LaTeX agree, and the sentence says why it is no rival."""
+    alone = {"algorithm": "local_only", "bytes_each": 0}
+    variants = {"alone": ([9, 1, 1, 1], alone), "quick": ([9, 1, 1, 1], {}), "late": ([9, 5, 5, 1], {})}
+    runs = [(name, seed, *curve) for name, curve in variants.items() for seed in range(3)]
+    result = study(tmp_path, runs, **ASKS_FOR_BYTES)
+    answer = fedsim.answer(result)
+    assert "quick is best (10), followed by late (30), a saving of 67 %; alone had no such cost" in answer.sentences[0]
+    assert list(answer.views[0].lines) == ["quick", "late", "alone"]
+    frame = fedsim.compare(result)
+    assert frame.attrs["outcomes"] == ["without cost", "winner", "beaten"]
+    assert r"quick & $\mathbf{10}$" in written(frame, "latex")
+    assert written(frame, "latex").count(r"\mathbf") == 1
+
+
+def test_variants_are_ranked_by_the_medians_that_the_table_shows(tmp_path):
+    """The geometric mean of 1 and 100 is below that of 20 and 30, but their median is not."""
+    runs = [("wide", 0, [900, 1]), ("wide", 1, [900, 100]), ("narrow", 0, [900, 20]), ("narrow", 1, [900, 30])]
+    assert list(fedsim.answer(study(tmp_path, runs)).views[0].lines) == ["narrow", "wide"]
