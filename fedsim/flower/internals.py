@@ -41,9 +41,7 @@ def _import_first(*places: str) -> Any:
 try:
     VERSION = version("flwr")
 except PackageNotFoundError as error:
-    raise InputError(
-        'problem.kind: Flower apps need the package flwr. Install it with pip install "fedsim-opt[flower]"'
-    ) from error
+    raise InputError("problem.kind: Flower apps need the package flwr. Run `pip install flwr`") from error
 
 Message = _import_first("flwr.app:Message", "flwr.common:Message")
 RecordDict = _import_first("flwr.app:RecordDict", "flwr.common:RecordDict")

@@ -25,7 +25,7 @@ from typing import Any
 import numba
 import numpy as np
 from filelock import FileLock
-from numba.core import caching, config
+from numba.core import caching, config, cpu
 
 from fedsim.files import user
 from fedsim.system.authors import is_of_fedsim
@@ -71,6 +71,9 @@ def njit(target: Any = None, *, cache: bool = False, **options: Any) -> Any:
         return njit(cache=cache, **options)(target)
     signature = target  # a type signature, or None
     options = {"no_cfunc_wrapper": True, **options}
+    # This private option only saves the time for counting references.
+    if not hasattr(getattr(cpu, "CPUTargetOptions", None), "_nrt"):
+        options.pop("_nrt", None)
 
     def compiled(function: Callable[..., Any]) -> Any:
         wants_cache = cache and not config.DISABLE_JIT  # pyright: ignore[reportAttributeAccessIssue]

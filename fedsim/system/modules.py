@@ -290,11 +290,15 @@ def copy_on_write(tensor: torch.Tensor) -> torch.Tensor:
     # A write may move the tensor to new memory. That is not allowed if it shares its memory with a NumPy array or a
     # mapped file. Such storage is not `resizable`.
     if type(tensor) is torch.Tensor and tensor.layout == torch.strided and tensor.untyped_storage().resizable():
-        with suppress(RuntimeError):
+        with suppress(RuntimeError, AttributeError):  # Another version of torch may lack this private function.
             return torch._lazy_clone(tensor)  # pyright: ignore[reportPrivateImportUsage]
     return tensor.clone()
 
 
 def is_unwritten(tensor: torch.Tensor) -> bool:
-    """Return whether a tensor still shares its memory through `copy_on_write`. Even a write to `data` ends that."""
-    return tensor.layout == torch.strided and torch._C._is_cow_tensor(tensor)  # pyright: ignore
+    """Return whether a tensor still shares its memory through `copy_on_write`. Even a write to `data` ends that.
+
+    False proves no write, so the caller must then compare the values.
+    """
+    is_shared = getattr(torch._C, "_is_cow_tensor", None)
+    return is_shared is not None and tensor.layout == torch.strided and is_shared(tensor)
