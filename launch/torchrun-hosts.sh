@@ -2,8 +2,8 @@
 # Run a scenario with torchrun in N processes on each of several machines. Start this on every machine:
 #   launch/torchrun-hosts.sh MACHINES FIRST:PORT N scenario.yaml [OPTIONS]
 # FIRST is the name of one machine, and PORT a free port there; both are the same on all machines. If machine names
-# resolve to the wrong network card, set GLOO_SOCKET_IFNAME. Rank 0 writes the results. It is on the machine whose name
-# comes first in alphabetical order.
+# resolve to the wrong network card, set GLOO_SOCKET_IFNAME, and for GPUs also NCCL_SOCKET_IFNAME, since NCCL chooses its
+# own. Rank 0 writes the results. It is on the machine whose name comes first in alphabetical order.
 set -euo pipefail
 machines=$1 meet=$2 processes=$3
 shift 3

@@ -240,9 +240,9 @@ class GroupLinks:
 
     def start(self, sends: Tensors, receives: Tensors) -> Callable[[], None]:
         """Post all receives and sends at once; see `Links`."""
-        ops = [self._dist.P2POp(self._dist.irecv, t, peer, self._group) for peer, t in receives.items()]
+        ops = [self._dist.P2POp(self._dist.irecv, _as_byte_view(t), peer, self._group) for peer, t in receives.items()]
         for peer, tensor in sends.items():
-            ops.append(self._dist.P2POp(self._dist.isend, tensor.contiguous(), peer, self._group))
+            ops.append(self._dist.P2POp(self._dist.isend, _as_byte_view(tensor.contiguous()), peer, self._group))
             self._transport.bytes_sent += tensor.nbytes
         if not ops:
             return lambda: None
@@ -272,9 +272,17 @@ class GroupLinks:
     def all_to_all(self, rows: torch.Tensor, lengths: list[int], expected: list[int]) -> torch.Tensor:
         """Send and receive all parts in one collective (`all_to_all_single`); see `Links`."""
         arrived = rows.new_empty(sum(expected), *rows.shape[1:])
-        self._transport.meet()
-        self._dist.all_to_all_single(arrived, rows.contiguous(), expected, lengths, group=self._group)
-        n_rows_to_others = sum(lengths) - lengths[self._transport.rank]
         row_bytes = rows.new_empty(1, *rows.shape[1:]).nbytes
+        incoming, outgoing = (_as_byte_view(t).view(len(t), row_bytes) for t in (arrived, rows.contiguous()))
+        self._transport.meet()
+        self._dist.all_to_all_single(incoming, outgoing, expected, lengths, group=self._group)
+        n_rows_to_others = sum(lengths) - lengths[self._transport.rank]
         self._transport.bytes_sent += n_rows_to_others * row_bytes
         return arrived
+
+
+def _as_byte_view(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the memory of a contiguous tensor as bytes, because NCCL lacks int16 and most unsigned types."""
+    assert tensor.is_contiguous()
+    # An axis of length 1 may have any stride, but a view of another type needs the stride 1.
+    return tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)

@@ -5,7 +5,8 @@ It follows the rules of CUDA, cuDNN and NCCL that code for the CPU can break:
 - An operation must not mix tensors of both devices, use a generator of the CPU, or multiply matrices of whole numbers.
 - NumPy and compiled code cannot read the tensors.
 - Recurrent layers move their weights to a new buffer, and have no backward pass in evaluation mode.
-- All processes call the same collectives in the same order, with contiguous tensors of the device.
+- All processes call the same collectives in the same order, with contiguous tensors of the device, and of a type
+  that NCCL has.
 
 It does not imitate Triton, CUDA graphs, streams, limits of memory, or autocast.
 """
@@ -21,6 +22,8 @@ import torch.distributed as dist
 SETUP = getattr(torch.utils.backend_registration, "_setup_privateuseone_for_python_backend", None)
 NAME = "far:0"
 PRODUCTS = {"mm", "bmm", "addmm", "mv", "addmv", "baddbmm", "dot"}
+NCCL_TYPES = {torch.bool, torch.uint8, torch.int8, torch.int32, torch.int64}
+NCCL_TYPES |= {torch.float16, torch.bfloat16, torch.float32, torch.float64}
 # Most operations only ask for the layout of one tensor.
 LAYOUT = {"dim", "size", "sym_size", "stride", "sym_stride", "numel", "sym_numel", "sym_storage_offset"}
 # Compiled code that reads such an address ends the process, as it would with an address of a GPU.
@@ -226,7 +229,7 @@ class StrictNCCL:
     def _checked(self, tensor):
         assert isinstance(tensor, Far), "NCCL: a tensor of the CPU"
         assert tensor.is_contiguous(), "NCCL: a tensor that is not contiguous"
-        assert tensor.dtype not in (torch.int16, torch.uint16, torch.uint32), f"NCCL has no {tensor.dtype}"
+        assert tensor.dtype in NCCL_TYPES, f"NCCL has no {tensor.dtype}"
         return tensor.inner
 
     def _agree(self, *call):
@@ -255,18 +258,19 @@ class StrictNCCL:
         return kind, self._checked(tensor), peer
 
     def batch_isend_irecv(self, operations):
-        """Received rows are NaN until `wait`. Both ends must agree on size, type and place among the collectives."""
+        """Received numbers are NaN until `wait`. Both ends must agree on size and place among the collectives."""
         assert self._collectives, "NCCL: the first call of a group must involve all ranks"
         StrictNCCL.calls += 1
         works, arrivals = [], []
         for kind, tensor, peer in operations:
-            head = torch.tensor([self._collectives, tensor.numel(), tensor.element_size()])
+            head = torch.tensor([self._collectives, tensor.nbytes])
             if kind == "send":
                 works += [dist.isend(part, peer, self._group) for part in (head, tensor.clone())]
                 continue
             theirs, rows = torch.empty_like(head), torch.empty_like(tensor)
             works += [dist.irecv(part, peer, self._group) for part in (theirs, rows)]
-            arrivals.append((head, theirs, tensor.fill_(torch.nan if tensor.is_floating_point() else -1), rows))
+            arrivals.append((head, theirs, tensor, rows))
+            tensor.view(torch.uint8).fill_(255)
 
         def wait():
             for work in works:

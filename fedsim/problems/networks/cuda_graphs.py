@@ -6,6 +6,7 @@ longer than running them. A CUDA graph replays the same kernels on the same memo
 
 from __future__ import annotations
 
+import warnings
 import weakref
 from collections import Counter
 from collections.abc import Callable
@@ -81,6 +82,17 @@ class Recorded:
     def _record(self, arguments: tuple[torch.Tensor, ...]) -> Function:
         """Return a function that replays the kernels on copies of its arguments, in memory that all graphs share."""
         static_inputs = [argument.clone() for argument in arguments]
+        # A function that makes the host wait cannot be captured. A failed capture can leave torch's allocator in a
+        # state in which it never reclaims the memory that NCCL has used, so this call must find out first.
+        earlier_mode = torch.cuda.get_sync_debug_mode()
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Synchronization debug mode is a prototype")
+            torch.cuda.set_sync_debug_mode("error")
+            try:
+                self._function(*static_inputs)
+            finally:
+                torch.cuda.set_sync_debug_mode(earlier_mode)
+
         self._shared_memory_pool = self._shared_memory_pool or torch.cuda.graph_pool_handle()
         graph = torch.cuda.CUDAGraph()
         # Other threads may use the device.

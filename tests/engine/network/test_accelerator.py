@@ -63,6 +63,30 @@ def test_what_cannot_be_recorded_is_tried_once(recordings):
     assert never._refused
 
 
+@pytest.mark.parametrize("waits", [False, True])
+def test_only_a_function_that_does_not_make_the_host_wait_is_captured(monkeypatch, waits):
+    """As on CUDA, a wait raises an error in the mode `error`. The user's mode is restored in both cases."""
+    modes, captures = ["warn"], []
+
+    def function(x):
+        if waits and modes[-1] == "error":
+            raise RuntimeError("called a synchronizing CUDA operation")
+        return x
+
+    def capture():
+        captures.append(modes[-1])
+        raise RuntimeError("there is no GPU")
+
+    monkeypatch.setattr(torch.cuda, "get_sync_debug_mode", lambda: modes[-1])
+    monkeypatch.setattr(torch.cuda, "set_sync_debug_mode", modes.append)
+    monkeypatch.setattr(torch.cuda, "graph_pool_handle", capture)
+    recorded = Recorded(function)
+    for _ in range(CALLS + 1):
+        recorded._record_if_frequent("shapes", (torch.ones(2),))
+    assert modes == ["warn", "error", "warn"]
+    assert captures == ([] if waits else ["warn"])
+
+
 def test_one_function_at_a_time_holds_memory(recordings):
     """A study plays one problem after another: what is recorded of the earlier one goes, and may come again."""
     first, second = recordings("first"), recordings("second")
