@@ -147,7 +147,7 @@ def scenarios(kind: str) -> list[str]:
             v.get("algorithm.kind") or (v.get("algorithm") or {}).get("kind") for v in changes
         }
         if kind in kinds:
-            claim = re.split(r"(?<!et al)\. (?=[A-Z])", " ".join(content["claim"].split()))[0].rstrip(".")
+            claim = re.split(r"(?<!et al)\. (?=[A-Z])", " ".join(content.get("claim", "").split()))[0].rstrip(".")
             lines.append(f"- [{file.stem}](../../{file.relative_to(ROOT)}): {claim}")
     if not lines:
         return ["No scenario of fedsim uses this algorithm yet."]

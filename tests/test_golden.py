@@ -7,17 +7,16 @@ import pytest
 from golden.cases import CASES, tolerance
 from golden.compare import difference
 from golden.play import play
+from support.kinds import assert_covered
 
 import fedsim
-from fedsim.components import registry
 
 
 def test_every_algorithm_has_a_case():
     """For a registered algorithm without a case in `golden/cases.py`, the error asks for one."""
-    registered = registry.kinds("algorithm")
     spellings = [case for cases in CASES.values() for case in (cases if isinstance(cases, list) else [cases])]
-    missing = set(registered) - {case["algorithm"]["kind"] for case in spellings}
-    assert not missing, f"add a case to tests/golden/cases.py, then run `python -m tests.golden --update`: {missing}"
+    place = "tests/golden/cases.py, and run `python -m tests.golden --update CASE`"
+    assert_covered("algorithm", {case["algorithm"]["kind"] for case in spellings}, place)
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +34,7 @@ def test_numbers_are_those_of_the_repository(played, request):
     for name, outcome in played[1].items():
         text = difference(golden["cases"].get(name, {"counts": {}}), outcome, tolerance(name))
         moved += [f"{name}: {text}"] if text else []
-    hint = "if that is meant, run `python -m tests.golden --update`"
+    hint = "if that is meant, run `python -m tests.golden --update CASE`"
     assert not moved, "\n".join(moved) + f"\nagainst numbers made with {golden['made with']}; {hint}"
 
 

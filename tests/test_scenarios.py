@@ -32,3 +32,13 @@ def test_the_short_form_plays_and_leaves_a_readable_result(tmp_path, file):
         assert all(math.isfinite(value) for name, value in last.items() if not name.startswith("epsilon"))
         json.dumps(run.summary())
     assert all(f.stat().st_size > 0 for f in result.plot(out=tmp_path / "figure.png"))
+
+
+def test_every_scenario_has_its_schema_a_claim_and_a_short_form():
+    """Editors, the manual and the test above need them."""
+    for file in FOLDER.rglob("*.yaml"):
+        text = file.read_text(encoding="utf-8")
+        comment = f"# yaml-language-server: $schema={'../' * len(file.relative_to(FOLDER).parts)}fedsim/schema.json"
+        assert text.startswith(comment), f"start {file.name} with the line: {comment}"
+        for key in ("claim", "short"):
+            assert f"\n{key}:" in text, f"add the key {key} to {file.name}"

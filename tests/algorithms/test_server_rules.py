@@ -3,9 +3,32 @@
 import numpy as np
 import pytest
 import torch
+from support.kinds import assert_covered
 
 import fedsim
-from fedsim.algorithms.robust import Krum
+from fedsim.algorithms.robust import Krum, applied
+from fedsim.components.factory import build
+from fedsim.engine.streams import RoundDraws, Streams
+
+ROBUST_RULES = {
+    **{kind: {} for kind in ("median", "geometric_median")},
+    **{kind: {"bad": 2} for kind in ("trimmed", "krum", "multi_krum", "bulyan")},
+    "clipping": {"radius": 0.5},
+    "bucketing": {"then": {"kind": "median"}},
+    "nearest_neighbours": {"bad": 2, "then": {"kind": "median"}},
+}
+
+
+def test_every_robust_rule_stays_near_the_honest_clients():
+    """Two of 13 clients send numbers near 1,000, which move the plain mean by 150."""
+    assert_covered("robust", ROBUST_RULES, "ROBUST_RULES in tests/algorithms/test_server_rules.py")
+    centre = torch.tensor([3.0, -2.0], dtype=torch.float64)
+    rows = centre + torch.from_numpy(np.random.default_rng(0).uniform(-0.1, 0.1, size=(13, 2)))
+    rows[[4, 9]] += 1000
+    rng = RoundDraws(Streams(0), np.arange(13), 0)
+    for kind, keys in ROBUST_RULES.items():
+        rule = build("robust", {"kind": kind, **keys})
+        assert (applied(rule, rows, centre + 0.25, rng) - centre).abs().max() < 0.15, kind
 
 
 def test_krum_selects_the_client_with_the_nearest_neighbours():

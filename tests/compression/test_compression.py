@@ -10,6 +10,7 @@ import yaml
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
 from scipy.sparse import csr_array
+from support.kinds import assert_covered
 from support.runs import prepared_run
 
 import fedsim
@@ -61,6 +62,11 @@ ALL = {
     "sign": {"kind": "sign"},
     "sign of tensors": {"kind": "sign", "scope": "tensor"},
 }
+
+
+def test_every_compressor_has_a_case():
+    """The tests of this file then check its packets and its constants."""
+    assert_covered("compressor", {how["kind"] for how in ALL.values()}, "ALL in tests/compression/test_compression.py")
 
 
 def draws(rows, seed=0, step=0):

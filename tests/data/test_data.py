@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import sklearn.datasets
 from support.cases import records as load
+from support.kinds import assert_covered
 
 from fedsim.data.encoding import encode_labels
 from fedsim.data.known import read_idx
@@ -32,10 +33,36 @@ def csv(folder: Path, text: str, **keys: Any) -> dict[str, Any]:
     return {"kind": "csv", "file": "t.csv", "label": "y", **keys}
 
 
+BUNDLED = ["breast_cancer", "diabetes", "digits", "iris", "wine"]
+GENERATED = ["teacher_network", "synthetic_lasso", "python_docs"]
+
+
+def test_every_source_has_a_case() -> None:
+    """Files and downloads have their tests in other files."""
+    elsewhere = {
+        "data/test_data_catalogue.py": "adult california_housing bike mnist fashion_mnist king_james presidents",
+        "data/test_hugging_face.py": "huggingface",
+        "data/test_missing.py": "csv parquet npz",
+        "data/test_data.py": "text libsvm",
+    }
+    place = "BUNDLED, SYNTHETIC or GENERATED in tests/data/test_data.py"
+    assert_covered("data", [*BUNDLED, *SYNTHETIC, *GENERATED], place, elsewhere)
+
+
+@pytest.mark.parametrize("kind", GENERATED)
+def test_generated_sets_are_finite_and_repeatable(kind: str) -> None:
+    """Each record has a label, and the records differ."""
+    first, second = (load({"kind": kind}, HERE, n=2) for _ in range(2))
+    assert len(first.features) == len(first.labels)
+    assert np.isfinite(first.features).all() & np.isfinite(first.labels).all()
+    assert not np.array_equal(first.features[0], first.features[1])
+    assert np.array_equal(first.features, second.features) & np.array_equal(first.labels, second.labels)
+
+
 # bundled sets and scaling
 
 
-@pytest.mark.parametrize("kind", ["breast_cancer", "diabetes", "digits", "iris", "wine"])
+@pytest.mark.parametrize("kind", BUNDLED)
 def test_bundled_sets(kind: str) -> None:
     """Records, labels and names of the sets that scikit-learn carries are those of its loaders, to the last bit."""
     data = load({"kind": kind}, HERE)

@@ -51,7 +51,7 @@ def add_set(monkeypatch: pytest.MonkeyPatch, sha256: str = SUM, **more: str) -> 
     monkeypatch.setitem(registry._classes_by_kind("data"), "tiny", own)
 
 
-@pytest.mark.parametrize("name", ["adult", "california_housing", "mnist"])
+@pytest.mark.parametrize("name", ["adult", "california_housing", "bike", "mnist", "fashion_mnist", "king_james"])
 def test_a_missing_set_prints_the_command(cache: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the data of a scenario are missing, the error contains the command that gets them."""
     monkeypatch.setattr("importlib.util.find_spec", lambda package: None)

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.cases import records as load
+from support.kinds import assert_covered
 
 from fedsim.data.apportionment import apportion, log_dirichlet, with_min_row_sums
 from fedsim.data.encoding import encode
@@ -48,6 +49,23 @@ def assert_exact(parts: list[np.ndarray], data: Data, n: int) -> None:
     assert len(parts) == n
     assert np.array_equal(np.sort(np.concatenate(parts)), np.arange(len(data)))
     assert all(len(part) and np.all(np.diff(part) > 0) for part in parts)
+
+
+KEYS_BY_KIND = {
+    **{kind: {} for kind in ("iid", "sorted", "shards", "round_robin", "node")},
+    **{kind: {"alpha": 0.5} for kind in ("dirichlet", "dirichlet_labels", "dirichlet_sizes")},
+    "fixed_labels": {"labels": 2},
+    "column": {"column": "site"},
+    "listed": {"records": [list(range(first, 43, 4)) for first in range(4)]},
+}
+
+
+def test_every_partition_gives_each_record_to_one_node() -> None:
+    """The number of records is no multiple of that of the nodes or of the classes."""
+    assert_covered("partition", KEYS_BY_KIND, "KEYS_BY_KIND in tests/data/test_partition.py")
+    data = labelled(np.arange(43) % 5, node=np.arange(43) % 4, site=[*"abcd" * 11][:43])
+    for kind, keys in KEYS_BY_KIND.items():
+        assert_exact(partition(data, 4, {"kind": kind, **keys}), data, 4)
 
 
 @pytest.mark.slow

@@ -9,8 +9,8 @@ import pytest
 from devices.device_cases import CASES, WITHOUT_NETWORKS
 from devices.far import SETUP
 from support.forked import interpreter
+from support.kinds import assert_covered
 
-from fedsim.components.registry import kinds
 from fedsim.testing import device_cases
 
 HERE = Path(__file__).parent
@@ -44,7 +44,8 @@ def differences(folder, *launcher, names=()):
 def test_every_method_has_a_case():
     """A new method runs on the device and in `fedsim doctor --gpu`, unless it cannot train networks."""
     tested = {case["algorithm"]["kind"] for case in device_cases.CASES.values()}
-    assert set(kinds("algorithm")) - tested - WITHOUT_NETWORKS == set()
+    place = "fedsim/testing/device_cases.py, or the kind to WITHOUT_NETWORKS in tests/devices/device_cases.py"
+    assert_covered("algorithm", tested | WITHOUT_NETWORKS, place)
 
 
 @pytest.mark.slow

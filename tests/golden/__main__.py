@@ -30,10 +30,14 @@ def main() -> int:
     parser.add_argument("new", nargs="?", help="a later one (default: the working tree as it is)")
     parser.add_argument("--shipped", action="store_true", help="play the short forms of all shipped scenarios instead")
     parser.add_argument("--random", type=int, metavar="N", help="play N random scenarios of the search instead")
-    parser.add_argument("--update", action="store_true", help="only write the working tree's numbers to golden.json")
+    parser.add_argument(
+        "--update", nargs="*", metavar="CASE", help="only write the numbers of these cases, or of all, to golden.json"
+    )
     given = parser.parse_args()
-    if given.update:
-        return _update()
+    if given.update is not None:
+        if unknown := [name for name in given.update if name not in CASES]:
+            parser.error(f"--update: tests/golden/cases.py has no case {unknown[0]!r}")
+        return _update(given.update)
     old, new = tree_of(given.old or git("merge-base", "HEAD", "main").decode().strip()), tree_of(given.new)
     if old == new:
         print("both have the same code; name an older commit")
@@ -77,10 +81,11 @@ def _report(old: Mapping[str, Any], new: Mapping[str, Any], with_texts: bool = F
     return int(differ > 0 or agree == 0)
 
 
-def _update() -> int:
-    """Write the working tree's last counts and metrics, and say what moved."""
-    old = json.loads(GOLDEN.read_text())["cases"] if GOLDEN.exists() else {}
-    new = outcomes(tree_of(None), {1: CASES})
+def _update(names: list[str]) -> int:
+    """Write the working tree's last counts and metrics of these cases, by default of all, and say what moved."""
+    stored = json.loads(GOLDEN.read_text()) if GOLDEN.exists() else {}
+    old = stored.get("cases", {})
+    new = outcomes(tree_of(None), {1: {name: CASES[name] for name in names or CASES}})
     for name, outcome in new.items():
         text = difference(old[name], outcome, tolerance(name)) if name in old else "new"
         if text:
@@ -93,6 +98,9 @@ def _update() -> int:
         name: {"counts": {n: count for n, count in outcome["counts"].items() if count}, "metrics": outcome["metrics"]}
         for name, outcome in new.items()
     }
+    if names:  # The other cases keep their numbers and their origin.
+        made = stored.get("made with", made)
+        kept = old | kept
     GOLDEN.write_text(json.dumps({"made with": made, "cases": kept}, indent=1) + "\n")
     print(f"{GOLDEN.name} is written; say in CHANGELOG.md, under 'Changed results', which numbers moved and why")
     return 0

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import MISSING, dataclass, fields
 from pathlib import Path
 
 import networkx as nx
 import numpy as np
 import pytest
 import torch
-from golden.cases import NETWORK, NORMED
+from golden.cases import CASES, NETWORK, NORMED
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.cases import Tracking, TrackingState, bits, check_laws, quadratic
+from support.kinds import assert_covered
 from support.runs import started_runner
 
 from fedsim import testing
@@ -23,7 +24,7 @@ from fedsim.algorithms.optimisers import SGD, Adam
 from fedsim.api.algorithm import EventAlgorithm, Sampling, SyncAlgorithm
 from fedsim.api.problem import Problem
 from fedsim.api.requests import Gather, Mean, Mix, Rows, Sum
-from fedsim.components import registry
+from fedsim.components import factory, registry
 from fedsim.errors import InputError
 from fedsim.parallel.layout import Layout
 from fedsim.problems.analytic.quadratic import Quadratic
@@ -123,8 +124,17 @@ PLAYED_ON: dict[str, dict] = {
 }
 
 
+def _fields(kind: str):
+    return fields(registry.find("algorithm", kind, Path()))
+
+
 def _made(kind: str):
-    return registry.find("algorithm", kind, Path())(**PARAMETERS.get(kind, {}))
+    """Return a method with its `PARAMETERS`. If it has required keys and no entry there, its golden case has them."""
+    if kind in PARAMETERS or all(each.default is not MISSING for each in _fields(kind) if each.init):
+        return registry.find("algorithm", kind, Path())(**PARAMETERS.get(kind, {}))
+    assert kind in CASES, f"add a case with the name {kind} to tests/golden/cases.py"
+    case = CASES[kind][0] if isinstance(CASES[kind], list) else CASES[kind]
+    return factory.build("algorithm", case["algorithm"])
 
 
 LONG = (
@@ -154,7 +164,9 @@ ON_VALUES = ("fedzo", "fedzo_gossip", "fedprox_zo", "scaffold_zo")  # They sampl
 AS_OTHERS = ("fedper", "fedbn", "fedrep", "fedproto", "ifca")  # they sample batches as fedavg, ditto and moon do
 WAYS = (Sampling(3), Sampling(3, "epoch"), Sampling(3, "poisson"))
 WITH_BATCHES = [
-    k for k in registry.kinds("algorithm") if hasattr(_made(k), "batch") and k not in (*ON_VALUES, *AS_OTHERS)
+    k
+    for k in registry.kinds("algorithm")
+    if any(each.name == "batch" for each in _fields(k)) and k not in (*ON_VALUES, *AS_OTHERS)
 ]
 # These get the whole check with its defaults: eleven nodes, and the search for a proof.
 WITH_DEFAULTS = ("nids", "scaffold")
@@ -190,6 +202,16 @@ def test_every_algorithm_keeps_the_laws_with_minibatches(kind, sampling):
     made = _made(kind).derived(batch=sampling)
     network = build(PROBLEMS["softplus network"], 5, 1, Path()) if isinstance(made, OnValues) else None
     check_laws(made, build(PLAYED_ON[kind], 5, 1, Path()) if kind in PLAYED_ON else network)
+
+
+def test_every_problem_has_a_case():
+    """Games, rankings and black boxes lack an optimum or a gradient, and have their tests in other files."""
+    tested = {section["kind"] for section in (*PROBLEMS.values(), *PLAYED_ON.values())}
+    elsewhere = {
+        "problems/test_formula.py": "game ranking",
+        "problems/black_boxes/test_black_boxes.py": "attack metric_optimisation function command",
+    }
+    assert_covered("problem", tested, "PROBLEMS in tests/invariants/test_invariants.py", elsewhere)
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ import pytest
 import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from support.kinds import assert_covered
 
 import fedsim
 from fedsim.api.rows import count_nonzeros
@@ -26,6 +27,11 @@ SCALAR = {
     "none": {},
 }
 WHOLE = {"group_lasso": {"weight": 0.5, "size": 2}, "ball": {"radius": 0.8}}
+
+
+def test_every_term_has_a_case():
+    """The tests of this file then check that its prox is the minimiser."""
+    assert_covered("composite", SCALAR | WHOLE, "SCALAR or WHOLE in tests/problems/test_composite.py")
 
 
 def term(kind):

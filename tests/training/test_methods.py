@@ -14,16 +14,17 @@ import fedsim
 from fedsim import Mix, Rows, StepSize, SyncAlgorithm
 from fedsim.api.step_sizes import Listed
 from fedsim.components.registry import find, kinds
+from fedsim.scenario.combinations import needs_server
+from fedsim.scenario.load import load_study
 from fedsim.training.methods import UNMET_NEED_BY_KIND
 
 ROUNDS = 3
 STEP_SIZES = [0.1, 0.05, 0.08, 0.02, 0.03]
-ON_GRAPHS = """dproxsgt cdproxsgt gradient_tracking prox_gt_sa deepstorm decentralized_sgd allreduce_sgd extra
-exact_diffusion nids led proxskip k_gt dlm lt_admm decentlam qg_dsgdm lead sgp push_diging ab clipped_gossip choco_sgd
-beer dfedavg extragradient hierarchical_fedavg"""
-WITH_SERVER = """fedavg fedprox scaffold fednova feddyn diloco fedavg_ft ditto pfedme fedper fedbn fedrep local_only
-ef21 diana fltrust sign_sgd"""
 ASYNCHRONOUS = {"dadao", "a2cid2", "gossip_sgd"}
+# A new method joins these tests, unless `KINDS_BY_NEED` in fedsim/training/methods.py says why a loop cannot serve it.
+KINDS = [kind for kind in kinds("algorithm") if kind not in (*ASYNCHRONOUS, *UNMET_NEED_BY_KIND)]
+WITH_SERVER = {kind for kind in KINDS if needs_server(find("algorithm", kind, None), {})}
+WITH_SERVER -= {"allreduce_sgd", "hierarchical_fedavg"}  # Their sums also work on a graph.
 # These methods take a gradient before their first round, so a step size belongs to a step of the loop.
 BY_STEP = {"deepstorm", "ab", "beer", "ef21"}
 TOP_K = {"compress": {"kind": "top_k", "ratio": 0.3}}
@@ -47,7 +48,6 @@ OPTIONS = {
     "led/norm": {},
 }
 LOCAL = {"fedper": ["2"], "fedrep": ["2"], "fedbn": ["BatchNorm*"]}
-KINDS = [*ON_GRAPHS.split(), *WITH_SERVER.split()]
 NAMES = [*KINDS, *(name for name in OPTIONS if "/" in name), "custom"]
 
 
@@ -85,7 +85,7 @@ def case(name, lr=0.1):
     algorithm = {"kind": kind, "lr": lr, **OPTIONS.get(name, {})}
     if "local_steps" in {field.name for field in fields(find("algorithm", kind, None)) if field.init}:
         algorithm["local_steps"] = 2
-    return Case(model, algorithm, "server" if kind in WITH_SERVER.split() else "ring", LOCAL.get(name, []))
+    return Case(model, algorithm, "server" if kind in WITH_SERVER else "ring", LOCAL.get(name, []))
 
 
 def trained(name, rank, saved=None, step_sizes=None):
@@ -157,9 +157,20 @@ def test_loops_equal_their_simulations(tmp_path):
 
 
 def test_every_method_is_served_or_rejected():
-    """A new method must be added to one of the lists."""
-    assert len(KINDS) == 44
-    assert sorted([*KINDS, *ASYNCHRONOUS, *UNMET_NEED_BY_KIND]) == sorted([*kinds("algorithm"), "flower"])
+    """The keys that a method requires, apart from its step size, need an entry in `OPTIONS` of this file."""
+    assert UNMET_NEED_BY_KIND.keys() <= {*kinds("algorithm"), "flower"}
+    for kind in KINDS:
+        _, algorithm, topology, _ = case(kind)
+        sections = {
+            "topology": {"kind": topology, "n": 3},
+            "problem": {"kind": "quadratic"},
+            "schedule": {"horizon": 9},
+        }
+        try:
+            load_study({**sections, "algorithm": algorithm})
+        except fedsim.InputError as error:
+            places = "OPTIONS in tests/training/test_methods.py, or to KINDS_BY_NEED in fedsim/training/methods.py"
+            pytest.fail(f"add {kind} to {places}: {error}")
 
 
 @pytest.mark.parametrize("kind", UNMET_NEED_BY_KIND)

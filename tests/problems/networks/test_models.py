@@ -5,6 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from support.kinds import assert_covered
 from support.runs import prepared_run
 from torch.func import functional_call
 
@@ -21,6 +22,7 @@ from fedsim.problems.models.residual_cnn import ResidualCNN
 from fedsim.problems.models.simple_cnn import SimpleCNN
 from fedsim.problems.models.transformer import Transformer
 from fedsim.problems.networks.module import ModuleProblem
+from fedsim.problems.parameters import PERCEPTRONS
 from fedsim.study.check import check
 
 N = 5
@@ -64,6 +66,15 @@ PROBLEMS = {
     "residual_cnn": lambda: image_problem(seeded(lambda: ResidualCNN(64, 3, (3, 4))), 8),
     "transformer": text_problem,
 }
+
+
+def test_every_model_has_a_case():
+    """Perceptrons, and models with dropout or batch norm, have their tests in other files."""
+    elsewhere = {
+        "problems/networks/test_networks.py": "simple_cnn",
+        "problems/networks/test_shapes_and_settings.py": "resnet",
+    }
+    assert_covered("model", {*PROBLEMS, *PERCEPTRONS}, "PROBLEMS in tests/problems/networks/test_models.py", elsewhere)
 
 
 @pytest.fixture(scope="module", params=PROBLEMS)
