@@ -16,12 +16,11 @@ from fedsim.results.client_metrics import HELD_OUT_PREFIX, held_out_arrays
 from fedsim.results.compare import are_identical
 from fedsim.results.comparison import tables
 from fedsim.results.comparison.choices import stated_question
-from fedsim.results.comparison.curves import is_maximised, outcome_summary
+from fedsim.results.comparison.curves import ALONE, CENTRAL, is_maximised, outcome_summary
 from fedsim.results.comparison.grouping import RunsByVariant, ungrouped
 from fedsim.results.comparison.latex import tabular
 from fedsim.results.comparison.question import SIGNIFICANCE_LEVEL
 from fedsim.results.comparison.tables import Section, lines_of
-from fedsim.results.comparison.yardsticks import ALONE, CENTRAL
 from fedsim.results.result import Folder, Result, several
 
 Values = NDArray[np.float64]

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 CONDITIONING_FACTOR = 1e4  # factor by which an ill-conditioned problem may amplify rounding errors
 SUM_ROUNDING_FACTOR = 100  # by which the rounding error of a sum over all records may exceed that of one operation
 EPSILON = float(np.finfo(float).eps)
+ALONE, CENTRAL = "local_only", "centralised"  # the baselines that do not communicate
 MAX_DRAWN_VALUE = 1e100  # largest value that is drawn
 PER_EXPERT_METRICS = ("load", "bias")  # metrics with one column per expert, which are recorded on request
 
@@ -83,6 +84,14 @@ def outcome_summary(runs: Sequence[Result]) -> str:
 def broke_off(run: Result) -> bool:
     """Return whether a run diverged, failed or was killed, so that its last values must not be extrapolated."""
     return run.status in ("failed", "killed") or run.outcome == "diverged"
+
+
+def lacks_cost(runs: Sequence[Result], cost: str) -> bool:
+    """Return whether these are runs of a local or a pooled baseline, which has not spent this cost."""
+    return bool(runs) and all(
+        run.facts.get("algorithm") in (ALONE, CENTRAL) and not (run.has(cost) and run.column(cost).any())
+        for run in runs
+    )
 
 
 def refuse_missing(command: str, runs: Sequence[Result], column: str) -> None:

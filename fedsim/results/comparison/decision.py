@@ -19,13 +19,13 @@ from fedsim.results.comparison.curves import (
     default_goal,
     final_quartiles,
     is_maximised,
+    lacks_cost,
     rounding_level,
 )
 from fedsim.results.comparison.grouping import RunsByVariant, grouped, reported_axis
 from fedsim.results.comparison.origins import origins_among
 from fedsim.results.comparison.question import RELATIVE_COST_MARGIN, Question
 from fedsim.results.comparison.standings import Doubt, Standing, Standings, judge
-from fedsim.results.comparison.yardsticks import lacks_cost
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult

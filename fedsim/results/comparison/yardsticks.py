@@ -2,25 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from fedsim.results.comparison.curves import Quartiles, rounding_level
+from fedsim.results.comparison.curves import ALONE, CENTRAL, Quartiles, rounding_level
 from fedsim.results.comparison.tables import short
 
 if TYPE_CHECKING:
     from fedsim.results.comparison.standings import Standings
-    from fedsim.results.result import Result
 
-ALONE, CENTRAL = "local_only", "centralised"
 TITLES = {ALONE: "training alone", CENTRAL: "pooled training"}
-
-
-def lacks_cost(runs: Sequence[Result], cost: str) -> bool:
-    """Return whether these are runs of a local or a pooled baseline, which has not spent this cost."""
-    return bool(runs) and all(
-        run.facts.get("algorithm") in TITLES and not (run.has(cost) and run.column(cost).any()) for run in runs
-    )
 
 
 def clause_on_federation(standings: Standings) -> str:

@@ -12,8 +12,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.columns import CLOCKS, COUNTS, column_of
-from fedsim.results.comparison.curves import band, broke_off, has_log_axis, initial_size, observed, rounding_level
-from fedsim.results.comparison.yardsticks import lacks_cost
+from fedsim.results.comparison.curves import (
+    band,
+    broke_off,
+    has_log_axis,
+    initial_size,
+    lacks_cost,
+    observed,
+    rounding_level,
+)
 from fedsim.results.figures.figure import Look, as_label
 from fedsim.results.result import guarantee_in
 

@@ -131,7 +131,8 @@ def test_training_alone_wins_no_table_by_sending_nothing(tmp_path):
     result = study(tmp_path, runs, **ASKS_FOR_BYTES)
     answer = fedsim.answer(result)
     assert "quick is best (10), followed by late (30), a saving of 67 %; alone had no such cost" in answer.sentences[0]
-    assert list(answer.views[0].lines) == ["quick", "late", "alone"]
+    _, rows = answer.table(answer.views[0])
+    assert [(name, cells[0]) for name, cells in rows] == [("quick", (10,) * 3), ("late", (30,) * 3), ("alone", "–")]
     frame = fedsim.compare(result)
     assert frame.attrs["outcomes"] == ["without cost", "winner", "beaten"]
     assert r"quick & $\mathbf{10}$" in written(frame, "latex")
