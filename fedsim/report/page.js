@@ -22,6 +22,7 @@ const HEAT = [
 ];
 const FONT = getComputedStyle(document.body).fontFamily;
 const PANELS = 3;
+const PINNED_ROWS = 3;
 const STARS = 8; // on a curve that stands out
 const EVEN = 0.7; // If every edge has this share of the largest traffic, the traffic counts as even.
 
@@ -292,9 +293,17 @@ function drawTable() {
       return make("td", { className: "number" }, median, make("small", {}, quartiles.replaceAll("-", "-\u2060")));
     });
     const label = variant.sameAs ? `${variant.name} (same as ${variant.sameAs})` : variant.name;
-    return make("tr", {}, make("th", { scope: "row" }, make("label", {}, box, label)), ...cells);
+    const head = make("th", { scope: "row" }, make("label", {}, box, label));
+    return make("tr", { className: variant.standsOut ? "own" : "" }, head, ...cells);
   });
   $("ranking").replaceChildren(make("thead", {}, make("tr", {}, ...heads)), make("tbody", {}, ...rows));
+
+  // The table is also the legend, so the user's best methods stay at its lower edge until they scroll into view.
+  let below = 0;
+  for (const row of [...$("ranking").querySelectorAll(".own")].slice(0, PINNED_ROWS).reverse()) {
+    Object.assign(row.style, { position: "sticky", bottom: `${below}px` });
+    below += row.offsetHeight;
+  }
 }
 
 function heat(share) {

@@ -8,6 +8,7 @@ from contextlib import closing, contextmanager
 from urllib.parse import urlsplit
 
 import pytest
+from support import written_results
 
 import fedsim
 from fedsim.report.page import html, page_of, write
@@ -117,6 +118,20 @@ def test_the_users_method_stands_out_among_baselines(browser, study, tmp_path):
         (legend,) = fedsim.plot(result, notes=False).figure.legends
         entries = zip(legend.texts, legend.legend_handles, strict=True)
         assert {text.get_text() for text, line in entries if line.get_marker() == "*"} == expected
+
+
+@pytest.mark.slow
+def test_the_users_methods_are_visible_behind_many_baselines(browser, tmp_path):
+    """Their rows come last, and nothing covers them in the table's frame."""
+    names = [*(f"baseline {place}" for place in range(14)), "mine", "mine, too"]
+    runs = [(name, 0, [90, 50, 2 + place]) for place, name in enumerate(names)]
+    result = written_results.study(tmp_path, runs, baselines={"own": names[-2:], "left_out": {}, "stored": []})
+    topmost = """(row) => {
+        const { left, top, height } = row.getBoundingClientRect();
+        return document.elementFromPoint(left + 40, top + height / 2)?.closest("tr")?.cells[0].textContent;
+    }"""
+    with opened(browser, write(result).resolve().as_uri()) as page:
+        assert [row.evaluate(topmost) for row in page.locator("#ranking tbody tr").all()[-2:]] == names[-2:]
 
 
 @pytest.mark.slow
