@@ -207,12 +207,15 @@ class RoundCase(Case):
         return None
 
     def contraction(self, speed: float) -> str:
-        """Return a speed in words. A round multiplies the distance to the fixed point by `1 - speed`."""
+        """Return a speed in words. After k rounds, the distance to the fixed point is at most C (1 - speed)^k.
+
+        The proof shrinks a quadratic measure in every round. The distance itself may grow in single rounds.
+        """
         if self.minimiser_is_fixed_point:
             caveat = ""
         else:
             caveat = " to a neighbourhood of the minimiser (if the nodes have different data)"
-        return f"contracts by {1 - speed:.10g} a round{caveat}"
+        return f"contracts by {1 - speed:.10g} a round in the long run{caveat}"
 
     @property
     def minimiser_is_fixed_point(self) -> bool:

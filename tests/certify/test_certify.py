@@ -346,7 +346,7 @@ def test_command(tmp_path, monkeypatch, capsys):
     arguments = ["certify", "extra", "nids", "eta=0.05", "--L", "10", "--mu", "1", "--eigenvalues", "-0.2", "0.8"]
     app(arguments, standalone_mode=False)
     said = capsys.readouterr().out
-    assert said.count("Contracts by 0.95001 a round, for every problem with L = 10 and mu = 1") == 2
+    assert said.count("Contracts by 0.95001 a round in the long run, for every problem with L = 10 and mu = 1") == 2
     assert {place.name for place in tmp_path.iterdir()} == {f"worst-{n}.yaml" for n in ("extra", "extra-2", "nids")}
     assert (tmp_path / "worst-extra.yaml").read_text() == "mine"
     with pytest.raises(InputError, match="give a scenario, or a method with --L"):
