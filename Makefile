@@ -17,7 +17,7 @@ INSTALL_TOOLS ?= $(PIP)
 # Hundreds of tests start processes, which would compile the project anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: quickstart check test test-slow test-long test-slurm search search-methods mutants lint docs bench suite clean
+.PHONY: quickstart check check-component test test-slow test-long test-slurm search search-methods mutants lint docs bench suite clean
 
 $(BIN)/pip:
 	@for python in $(PYTHONS); do $$python $(IS_SUPPORTED) && exec $$python -m venv $(VENV); done; \
@@ -77,6 +77,11 @@ mutants: $(VENV)/.test
 check: $(VENV)/.test
 	$(BIN)/ruff check . && $(BIN)/ruff format --check .
 	$(PYTEST) tests/test_golden.py -k test_numbers_are_those
+
+# The generated files, and the tests that ask for the cases of a new component.
+check-component: $(VENV)/.test
+	$(BIN)/python -m fedsim.scenario.schema && $(BIN)/python docs/pages.py
+	$(PYTEST) $$(grep -rlE --include='test_*.py' 'assert_covered|served_or_rejected' tests) -k 'has_a_case or served_or_rejected'
 
 # Each thread of pyright reads the libraries again. That is only faster if a core is free.
 PYRIGHT ?= $(BIN)/pyright --threads 2

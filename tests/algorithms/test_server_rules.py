@@ -19,7 +19,7 @@ ROBUST_RULES = {
 }
 
 
-def test_every_robust_rule_stays_near_the_honest_clients():
+def test_every_robust_rule_has_a_case_in_which_it_stays_near_the_honest_clients():
     """Two of 13 clients send numbers near 1,000, which move the plain mean by 150."""
     assert_covered("robust", ROBUST_RULES, "ROBUST_RULES in tests/algorithms/test_server_rules.py")
     centre = torch.tensor([3.0, -2.0], dtype=torch.float64)

@@ -60,7 +60,7 @@ KEYS_BY_KIND = {
 }
 
 
-def test_every_partition_gives_each_record_to_one_node() -> None:
+def test_every_partition_has_a_case_in_which_each_record_has_one_node() -> None:
     """The number of records is no multiple of that of the nodes or of the classes."""
     assert_covered("partition", KEYS_BY_KIND, "KEYS_BY_KIND in tests/data/test_partition.py")
     data = labelled(np.arange(43) % 5, node=np.arange(43) % 4, site=[*"abcd" * 11][:43])
