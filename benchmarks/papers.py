@@ -97,7 +97,9 @@ def epochs(curve: Any) -> Any:
 
 def accuracy(curves: Any, of_nodes: Any, of_mean: Any) -> None:
     for (variant, curve), colour in zip(curves.groupby("variant", sort=False), COLOURS, strict=False):
-        of_nodes.plot(epochs(curve), 100 * curve["node_test_accuracy"], color=colour, label=variant)
+        # The scenario's own variants have the paper's step. The stored curves of the others name theirs.
+        label = variant if "step" in variant else f"{variant}, step 0.01"
+        of_nodes.plot(epochs(curve), 100 * curve["node_test_accuracy"], color=colour, label=label)
         of_mean.plot(epochs(curve), 100 * curve["test_accuracy"], color=colour)
     of_nodes.set(title="each node's own model", xlabel="epochs", ylabel="test accuracy, %", ylim=(0, 100))
     of_mean.set(title="mean of the models", xlabel="epochs", ylim=(0, 100))
@@ -178,8 +180,8 @@ def grid_tables(curves: Any) -> dict[str, Any]:
 
 
 def privacy(curves: Any, *axes: Any) -> None:
-    # The tables also have the other controls, whose curves would hide these.
-    curves = curves[~curves["variant"].str.contains("by the gradient|step 1/16")]
+    # The tables also have epsilon 5 and the other controls, whose curves would hide these.
+    curves = curves[~curves["variant"].str.contains("epsilon 5|by the gradient|step 1/16")]
     for axis, (metric, label) in zip(axes, PRIVATE_METRICS.items(), strict=True):
         for (variant, runs), colour in zip(curves.groupby("variant", sort=False), COLOURS, strict=False):
             values = runs[runs["round"] > 0].groupby("round")[metric]
