@@ -1,9 +1,9 @@
 # yaml-language-server: $schema=../fedsim/schema.json
 name: alone-or-together
 claim: >-
-  Twelve clients have 48 to 175 digits each. On their own test records, softmax regression has a mean accuracy of 0.92
-  if every client trains alone, 0.94 with FedAvg, and 0.96 if one model trains on the records of all. A few seconds.
-  The methods have fixed values, and are not tuned.
+  Eight clients have digits with unequal shares of the classes. On their own test records, softmax regression has a mean
+  accuracy of 0.88 if every client trains alone, 0.94 with FedAvg, and 0.965 if one model trains on the records of all.
+  A few seconds. The methods have fixed values, and are not tuned.
 seed: 0
 seeds: 3
 topology: {kind: server, n: 8}

@@ -2,7 +2,9 @@
 name: asynchronous-rivals
 claim: >-
   With unequal speeds, a latency of one gradient and 30 % lost messages, DADAO and ASY-SONATA approach the minimiser,
-  whereas SWIFT stays in a neighbourhood of it. The methods have fixed values, and are not tuned.
+  whereas SWIFT stays in a neighbourhood of it. ASY-SONATA needs a third of DADAO's time. The methods have fixed values,
+  and are not tuned.
+question: {to: distance=1e-6, cost: cluster_seconds}
 topology: {kind: exponential, n: 8}
 problem: {kind: quadratic, dim: 10, condition: 10}
 cluster:

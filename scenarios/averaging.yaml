@@ -3,6 +3,7 @@ name: averaging
 claim: >-
   On a ring of 32 nodes, accelerated gossip computes the average with far fewer communications than randomised gossip
   with the same rates and clocks. All methods have their parameters from theory, without tuning.
+question: {to: consensus=1e-4, cost: communications}
 seed: 0
 topology: {kind: ring, n: 32}
 problem: {kind: consensus, dim: 2}

@@ -2,8 +2,8 @@
 name: barbell-gossip
 claim: >-
   On two cliques of 50 nodes joined by one edge, accelerated gossip with SDP rates reaches 1e-13 of its initial error
-  after 5,000 communications. With uniform rates it makes hardly any progress. All parameters come from theory,
-  without tuning.
+  after 5,000 communications. With uniform rates, the error stays above 1e-3. All parameters come from theory, without
+  tuning.
 seed: 0
 topology: {file: barbell-2x50.yaml}
 problem: {kind: consensus, dim: 1}

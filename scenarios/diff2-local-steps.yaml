@@ -1,9 +1,10 @@
 # yaml-language-server: $schema=../fedsim/schema.json
 name: diff2-local-steps
 claim: >-
-  With private local steps of one worker (DIFF2-BVR-L-SGD, K = 4), 300 rounds reach a loss that DP-GD and DIFF2-GD
-  with one step per round do not reach, with the same guarantee (3, 1e-5) under zero-out. Ten seconds. The methods
-  have fixed values, and are not tuned.
+  With private local steps of one worker (DIFF2-BVR-L-SGD, K = 4), the squared gradient after 300 rounds is about 20
+  times smaller than with DP-GD or DIFF2-GD, which take one step per round. All have the guarantee (3, 1e-5) under
+  zero-out. Under a minute. The methods have fixed values, and are not tuned, so their period is not the recommended
+  one.
 seed: 0
 topology: {kind: server, n: 10}
 problem: {kind: shared_curvature}

@@ -1,9 +1,11 @@
 # yaml-language-server: $schema=../fedsim/schema.json
 name: fedbuff-phones
 claim: >-
-  On fifty phones of different speed, a server that does not wait reaches 75 % test accuracy first (FedBuff after 7.6
-  s, FedAvg after 15 s). It then oscillates around this value, because fast phones have more influence. FedAvg reaches
-  81 % within a minute. The methods have fixed values, and are not tuned.
+  On fifty phones of different speed, the order depends on the level. FedBuff, whose server does not wait, arrives first
+  at 75 % test accuracy (after 7.6 s, and FedAvg after 15 s). But it does not stay there, because fast phones have more
+  influence. Only FedAvg does, and it reaches 81 % within a minute. FedBuff wins at 70 %: `fedsim compare FOLDER --to
+  test_accuracy=0.7`. The methods have fixed values, and are not tuned.
+question: {to: test_accuracy=0.75, cost: cluster_seconds}
 seed: 0
 topology: {kind: server, n: 50}
 problem:

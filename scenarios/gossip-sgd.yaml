@@ -3,6 +3,7 @@ name: gossip-sgd
 claim: >-
   With stochastic gradients on a ring, A2CiD2 keeps the nodes closer together than asynchronous gossip SGD with the
   same step size, minibatches and number of communications.
+question: {metric: consensus}
 seed: 0
 topology: {kind: ring, n: 24}
 problem:

@@ -4,6 +4,7 @@ claim: >-
   On one batch of skewed router scores, every rule that balances it perfectly also finds the exact optimum (gap 0). A
   constant sign step ends in a limit cycle whose size grows with the step. The gap shows how far it is from the
   optimum, and MaxVio alone does not.
+question: {metric: gap}
 seed: 0
 topology: {kind: server, n: 4}
 problem: {kind: router_scores, workload: skew, tokens: 2048, moe_num_experts: 16, moe_top_k: 2}

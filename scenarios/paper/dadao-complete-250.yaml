@@ -4,6 +4,7 @@ claim: >-
   On a complete graph of 250 nodes, DADAO and ADOM+ need about as many gradients to 1e-9, and DADAO 190 times fewer
   communications. ADOM+ is the same with and without multi-consensus. The dual methods have better constants. (Nabli &
   Oyallon, JMLR 26(207), fig. 4, right; 15 seconds.) All methods have their parameters from theory, without tuning.
+question: {to: distance=1e-9, cost: communications}
 seed: 0
 topology: {kind: complete, n: 250}
 problem: {kind: least_squares, data: {kind: dadao_regression, dim: 2}}

@@ -4,6 +4,7 @@ claim: >-
   The number of gradients that DADAO needs hardly depends on the graph (logistic regression, 20 nodes, data generated
   as by the authors). SDP rates save as many communications as the theory predicts: 11 % on a 4 x 5 grid, and 80 % on
   a barbell graph. (Nabli & Oyallon, JMLR 26(207), section 5; one minute.)
+question: {to: distance=1e-12, cost: communications}
 seed: 0
 seeds: 20
 data_seed: 0

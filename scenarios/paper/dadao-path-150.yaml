@@ -5,6 +5,7 @@ claim: >-
   communications of ADOM+ with multi-consensus. ADOM+ alone makes no progress. The dual methods MSDA and Continuized
   send less, but Continuized needs 13 times as many (dual) gradients. (Nabli & Oyallon, JMLR 26(207), fig. 4, left;
   four minutes.) All methods have their parameters from theory, without tuning.
+question: {to: distance=1e-4, cost: communications}
 seed: 0
 topology: {kind: path, n: 150}
 problem: {kind: least_squares, data: {kind: dadao_regression, dim: 2}}

@@ -5,12 +5,13 @@ claim: >-
   gradient, for every size. Per communication, it decreases at sqrt(n)/14 of MSDA's rate, so DADAO communicates less
   from about 200 nodes on. (Nabli & Oyallon, JMLR 26(207), fig. 5; 15 seconds.) All methods have their parameters from
   theory, without tuning.
+question: {to: distance=1e-7, cost: communications}
 seed: 0
 topology: {kind: star, n: 10}
 problem: {kind: least_squares, data: {kind: dadao_regression, dim: 2}}
 start: {kind: normal}
 algorithm: {kind: dadao}
-schedule: {horizon: 250}
+schedule: {horizon: 320}
 record: {every: 2.0, metrics: [distance]}
 stop: {distance: 1.0e-7}
 variants:

@@ -3,8 +3,10 @@ name: diff2-digits
 claim: >-
   With 1,437 records and 760 parameters, theory says that gradient differences cannot help: `fedsim check` shows a
   stable period of a few rounds even for short steps. The experiment confirms it: at epsilon 1, 3 and 10, DP-GD
-  classifies digits at least as well as DIFF2-GD. (The paper's network on 8 x 8 digits, 100 rounds; 20 seconds.) The
-  methods have fixed values, and are not tuned.
+  classifies digits at least as well as DIFF2-GD. (The paper's network on 8 x 8 digits, 100 rounds; two minutes.) The
+  digits are public, so their scaling is not private. The methods have fixed values, and are not tuned, so the period is
+  not always the recommended one.
+question: {metric: test_accuracy}
 seed: 10
 data_seed: 0
 topology: {kind: server, n: 10}

@@ -2,7 +2,9 @@
 name: moe-local-counts
 claim: >-
   Hosts that follow their own loads instead of the sum over all hosts reach the same MaxVio, so this metric does not
-  show the mistake. Their biases drift apart, and the score ends 2 % below the optimum.
+  show the mistake. Their score ends 2 % below the optimum, because their biases drift apart: `fedsim plot FOLDER
+  --metric bias_spread`.
+question: {metric: score_ratio, best: highest}
 seed: 0
 topology: {kind: server, n: 4}
 problem: {kind: router_scores, tokens: 512, moe_num_experts: 8, moe_top_k: 2, shard: favourite}

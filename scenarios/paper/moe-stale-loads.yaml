@@ -1,9 +1,10 @@
 # yaml-language-server: $schema=../../fedsim/schema.json
 name: moe-stale-loads
 claim: >-
-  If the loads are eight steps old, a slow sign rule hardly suffers (MaxVio 0.08 at the end instead of 0.01). A fast
-  proportional rule oscillates (MaxVio up to 2.9), and one to three of the eight experts have no token in three of
-  four steps.
+  If the loads are eight steps old, a slow sign rule hardly suffers: its MaxVio ends at 0.06 instead of 0.006. A fast
+  proportional rule is then above its stable rate on purpose, as a note says. It oscillates, with a MaxVio of up to 2.9,
+  and in three of four steps, one to three of the eight experts have no token. `fedsim plot FOLDER --metric maxvio
+  --metric dead` shows this.
 seed: 0
 topology: {kind: server, n: 4}
 problem: {kind: router_scores, tokens: 4096, moe_num_experts: 8, moe_top_k: 2}

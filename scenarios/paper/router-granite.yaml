@@ -4,11 +4,11 @@
 # each: an English manual, licences, French, Japanese, numbers, C, Python and LaTeX.
 name: router-granite
 claim: >-
-  On the routers of a pretrained Granite, with another kind of text on each host, balancing lowers MaxVio from 1.44 to
-  0.25 or less, as a mean of the last 100 steps. A global sum and gossip on a ring both lose 9 % of the selected scores,
-  as does the optimum with equal loads. Gossip sends twice the bytes. Hosts that follow their own loads send nothing,
-  and lose 14 %. (Half a minute.) `fedsim compare runs/router-granite --columns maxvio,score_ratio,bytes` shows the
-  last step, with the score relative to that optimum.
+  In a replay of the routers of a pretrained Granite, with another kind of text on each host, balancing lowers MaxVio
+  from 1.4 to 0.26 or less. A global sum and gossip on a ring both lose 9 % of the selected scores, as does the optimum
+  with equal loads, whose `score_ratio` is 1. Hosts that follow their own loads send nothing, and lose 14 %. Gossip
+  sends twice the bytes of the sum: `fedsim compare FOLDER --columns bytes`. The rule is the paper's `sign` on purpose,
+  although a note prefers `prop` for softmax scores. (Half a minute.)
 topology: {kind: server, n: 8}
 problem: {kind: router_scores, file: granite-logits.npz, file_holds: logits, score_func: softmax, moe_top_k: 8}
 algorithm: {kind: router_replay, bias_rule: sign, bias_update_rate: 1e-3}
