@@ -1,10 +1,12 @@
 # yaml-language-server: $schema=../fedsim/schema.json
 name: diff2-on-graphs
 claim: >-
-  With (3, 1e-5) and local trust, the mean model of DIFF2 is about as good on a graph as with a server. Its squared
-  gradient is 9e-5 on a ring, 7e-5 on a social network and 8e-5 with a server, in the second half of 1,000 rounds. But
-  the ring sends twice the bytes of the server, and its nodes stay at a squared distance of 3e-3 from their mean. All
-  three have the same fixed values. `suite/records` has tuned rivals. (One minute.)
+  With (3, 1e-5) and local trust, the mean model of DIFF2 is about as good on a graph as with a server. After 1,000
+  rounds, its squared gradient is 1.1e-4 on a ring and on a social network, and 6e-5 with a server, which is no clear
+  difference on three seeds. But the ring sends twice the bytes of the server, and its nodes stay at a squared distance
+  of 3e-3 from their mean: `fedsim plot FOLDER --metric consensus`. All three have the same fixed values, with a shorter
+  period than a note recommends. `suite/records` has tuned rivals. (Two minutes.)
+question: {metric: stationarity}
 seeds: 3
 topology: {kind: ring, n: 15}
 problem: {kind: shared_curvature, records: 30000, dim: 10}

@@ -3,11 +3,12 @@ name: dproxsgt-digits
 claim: >-
   A small network on label-sorted digits on a ring of five nodes, with l1 1e-4, batches of 8 and clipping at 10 as in
   Yan et al. (ICML 2023, LeNet5 on Fashion-MNIST), and a step size of 0.05 instead of 0.01. With equal samples,
-  DProxSGT, all-reduce and D-PSGD have the same loss. Tracking makes the squared distance between the nodes about
-  eight times smaller, for twice the bytes of D-PSGD. DEEPSTORM computes two gradients per record, so it takes half as
-  many steps. Large batches (ProxGT-SA in the paper's figures: step size 0.3, here with batches of 128 instead of 256)
-  allow few steps. One minute. To compare at equal samples and bytes: `fedsim plot FOLDER --metric test_loss --against
-  samples --against bytes`. The methods have fixed values, and are not tuned.
+  DProxSGT, all-reduce and D-PSGD have the same loss. Tracking makes the squared distance between the nodes about eight
+  times smaller, for twice the bytes of D-PSGD. DEEPSTORM computes two gradients per record, so it takes half as many
+  steps. Large batches (ProxGT-SA in the paper's figures: step size 0.3, here with batches of 128 instead of 256) allow
+  few steps. One minute. `fedsim plot FOLDER --metric test_loss --metric consensus --against samples --against bytes`
+  shows the distances and the bytes. The methods have fixed values, and are not tuned.
+question: {metric: loss}
 seed: 0
 seeds: 3
 topology: {kind: ring, n: 5}

@@ -2,8 +2,10 @@
 name: diff2-rate
 claim: >-
   On a problem that is ideal for gradient differences, the error of DIFF2-GD falls faster with the number n of records
-  than that of DP-GD. The error is the mean of `stationarity` over all rounds, and not its last value. `python -m
-  benchmarks.papers diff2-rate` computes it. (Murata & Suzuki, ICML 2023; four minutes.)
+  than that of DP-GD. The error is the mean of `stationarity` over all rounds, so the table of last values cannot show
+  this. In a checkout, `python -m benchmarks.papers diff2-rate FOLDER` computes the means and their slopes, -1.2 and -1.
+  The periods grow as in the theory, although notes recommend others. (Murata & Suzuki, ICML 2023; four minutes.)
+question: {metric: stationarity}
 seed: 10
 seeds: 5
 topology: {kind: server, n: 2}

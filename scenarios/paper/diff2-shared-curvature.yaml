@@ -2,9 +2,9 @@
 name: diff2-shared-curvature
 claim: >-
   At an equal, constant step, gradient differences help if many records have the same curvature. With the same (epsilon,
-  1e-5), the squared gradient of DIFF2-GD ends several times smaller than that of DP-GD, at epsilon 1, 3 and 10. (T =
-  50, second half of 1,000 rounds; half a minute.) The methods have fixed values. `suite/records` tunes their forms for
-  graphs, and finds no gain over a decaying step.
+  1e-5), the squared gradient of DIFF2-GD ends several times smaller than that of DP-GD, at epsilon 1, 3 and 10. (1,000
+  rounds; four minutes.) The methods have fixed values, so the period is 50 for every epsilon, although notes recommend
+  others. `suite/records` tunes their forms for graphs, and finds no gain over a decaying step.
 seed: 0
 topology: {kind: server, n: 10}
 problem: {kind: shared_curvature}

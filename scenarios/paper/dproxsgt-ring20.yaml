@@ -1,11 +1,12 @@
 # yaml-language-server: $schema=../../fedsim/schema.json
 name: dproxsgt-ring20
 claim: >-
-  Softmax regression with l1 on label-sorted digits on a ring of twenty nodes, most of which have one class. With
-  equal samples, DProxSGT is as close to a stationary point as all-reduce. D-PSGD is worse by an order of magnitude,
-  and its nodes are a hundred times as far apart. Averaging fills zeros: the models before mixing (`nonzeros_half`)
-  are sparser than those after it (`nonzeros_x`), and than their mean (`nonzeros`). A last proximal step (`final:
-  prox`) restores the zeros. 20 seconds. The methods have fixed values, and are not tuned.
+  Softmax regression with l1 on label-sorted digits on a ring of twenty nodes, most of which have one class. With equal
+  samples, DProxSGT is as close to a stationary point as all-reduce. D-PSGD is worse by an order of magnitude, and its
+  nodes are a hundred times as far apart. Averaging fills zeros: the models before mixing (`nonzeros_half`) are sparser
+  than those after it (`nonzeros_x`), and than their mean (`nonzeros`). A last proximal step (`final: prox`) restores
+  the zeros. `fedsim plot FOLDER --metric consensus --metric nonzeros` shows the distances and the last of these counts.
+  Half a minute. The methods have fixed values, and are not tuned.
 seed: 0
 seeds: 3
 topology: {kind: ring, n: 20}
