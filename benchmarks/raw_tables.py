@@ -2,7 +2,7 @@
 
 It compares `predict` on a million rows with 20 columns with a pipeline of scikit-learn, and the loading of 100 CSV
 files with that of their joined file. Times are the best of three, in CPU seconds. Memory is the peak of NumPy's and
-Python's allocations during the call.
+Python's allocations during the call. It also compares `fedsim predict --proba` with the plain command, without imports.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import tracemalloc
 from collections.abc import Callable
 from contextlib import chdir
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -24,6 +25,7 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 import fedsim
+from fedsim.cli.models import predict
 
 
 def table(n_rows: int, n_texts: int) -> pd.DataFrame:
@@ -33,11 +35,11 @@ def table(n_rows: int, n_texts: int) -> pd.DataFrame:
     return frame.assign(**texts, y=frame.x0 + rng.normal(size=n_rows).round(3))
 
 
-def one_round(file: str, n: int) -> Any:
+def one_round(file: str, n: int, kind: str = "ridge") -> Any:
     data = {"kind": "csv", "file": file, "label": "y", "normalise": "columns", "bias": True}
     return fedsim.run(
         topology={"kind": "ring", "n": n},
-        problem={"kind": "ridge", "l2": 0.01, "penalise_bias": False, "data": data},
+        problem={"kind": kind, "l2": 0.01, "penalise_bias": False, "data": data},
         algorithm={"kind": "dproxsgt", "eta": 0.1},
         schedule={"horizon": 1},
     )
@@ -67,6 +69,16 @@ def main() -> None:
             print(
                 f"predict, {n_texts} text columns: {ours:.3g} / {theirs:.3g} {measure.__name__} = {ours / theirs:.2f}"
             )
+
+    table(10**6, 0).to_csv("rows.csv", index=False)
+    for n_classes in (2, 10):
+        train = table(2000, 0)
+        train.assign(y=pd.qcut(train.y, n_classes, labels=False).map("class {}".format)).to_csv(
+            "train.csv", index=False
+        )
+        command = partial(predict, one_round("train.csv", 4, "multinomial").folder, Path("rows.csv"), Path("out.csv"))
+        ours, plain = seconds(partial(command, proba=True)), seconds(command)
+        print(f"--proba with {n_classes} classes: {ours:.3g} / {plain:.3g} seconds = {ours / plain:.2f}")
 
     joined = table(50_000, 1)
     joined.to_csv("joined.csv", index=False)

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import json
 import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from fedsim.errors import InputError, printable
-from fedsim.files import whole, writing
+from fedsim.files import writing
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result
@@ -18,7 +20,7 @@ if TYPE_CHECKING:
 Run = Annotated[Path, typer.Argument(help="The folder of a finished run.")]
 Node = Annotated[
     str | None,
-    typer.Option(help="Number or name of the node whose model is used (default: the mean model of all nodes)."),
+    typer.Option(help="Number or name of the node whose model is used, or mean (default) for the mean model."),
 ]
 Best = Annotated[bool, typer.Option("--best", help="Use the best mean model (see `keep` in scenarios).")]
 
@@ -34,9 +36,6 @@ def predict(
     proba: Annotated[bool, typer.Option("--proba", help="Add the probability of each class.")] = False,
 ) -> None:
     """Predict a class, or a number in the units of the target, for each raw row. This needs no training data."""
-    import pandas as pd
-
-    from fedsim.formats.text import no_formula
     from fedsim.results.predictions import Predictor
     from fedsim.results.result import load_run
 
@@ -45,21 +44,9 @@ def predict(
     if file.exists() and rows.exists() and file.samefile(rows):
         raise InputError(f"{file}: the predictions would replace the new rows. Give another name")
     run = load_run(folder)
-    predictor = Predictor(run, _which_model(run, node, best))
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", UserWarning)
-        values = predictor.predict(rows)
-        table = pd.DataFrame(values.reshape(len(values), -1))
-        table.columns = ["prediction"] if values.ndim == 1 else [f"prediction_{k}" for k in table.columns]
-        if values.dtype == object:
-            table = table.map(no_formula)
-        if proba:
-            table = table.join(predictor.predict_proba(rows).add_prefix("probability_"))
-    for note in dict.fromkeys(str(warning.message) for warning in caught):
-        _note(note.removeprefix("predict: "))
-    with writing(file), whole(file) as opened:
-        table.to_csv(opened, index=False)
-    print(f"{len(table):,} predictions: {file}")
+    with _warnings_as_notes():
+        n_rows = Predictor(run, _which_model(run, node, best))._write(rows, file, with_probabilities=proba)
+    print(f"{n_rows:,} predictions: {file}")
 
 
 def export(
@@ -75,10 +62,15 @@ def export(
     """
     import torch
 
+    from fedsim.results.predictions import notes_on_choice
     from fedsim.results.result import load_run
 
     run = load_run(folder)
-    model = run.model(_which_model(run, node, best))
+    which = _which_model(run, node, best)
+    with _warnings_as_notes():
+        model = run.model("mean" if which is None else which)
+    for note in notes_on_choice(run, which):
+        _note(note)
     if isinstance(model, torch.nn.Module):
         tensors = model.state_dict()
     else:
@@ -121,12 +113,12 @@ def _export_preparation(run: Result, file: Path) -> None:
     print(f"preparation of the inputs: {file}")
 
 
-def _which_model(run: Result, node: str | None, best: bool) -> int | str:
-    """Return the model that the options `--node` and `--best` select: `mean`, `best`, or a node's number or name."""
+def _which_model(run: Result, node: str | None, best: bool) -> int | str | None:
+    """Return the model that the options `--node` and `--best` select: `mean`, `best`, a node, or None without them."""
     from fedsim.results.models import notes_on_node_number
 
     if node is None:
-        return "best" if best else "mean"
+        return "best" if best else None
     if best:
         raise InputError("--best selects the mean model of all nodes. Remove --node")
     if not node.removeprefix("-").isdecimal():
@@ -134,6 +126,15 @@ def _which_model(run: Result, node: str | None, best: bool) -> int | str:
     for note in notes_on_node_number(run.folder, "--node", int(node)):
         _note(note)
     return int(node)
+
+
+@contextmanager
+def _warnings_as_notes() -> Iterator[None]:
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", UserWarning)
+        yield
+    for note in dict.fromkeys(str(warning.message) for warning in caught):
+        _note(note.removeprefix("predict: ").removeprefix("model: "))
 
 
 def _note(text: str) -> None:

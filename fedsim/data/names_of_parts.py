@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,6 +10,7 @@ import numpy as np
 from torch.utils.data import ConcatDataset, Subset
 
 from fedsim.data.reading import is_pair
+from fedsim.data.records import Data
 from fedsim.errors import InputError, few
 
 
@@ -34,6 +35,24 @@ def refuse_moved_columns(parts: Mapping[str, Any]) -> None:
                         f"data: {name!r} is column {earlier} of one split or client, and column {position} of another. "
                         "Give all the same order, as with test[train.columns]"
                     )
+
+
+def with_column_names(data: Data, inputs: Iterable[Any], are_required: bool = False) -> Data:
+    """Record the names of the first frame among the user's unconverted `inputs`, from which `data` has its matrix.
+
+    New rows that lack these names are an error if they `are_required`, and otherwise are matched by position.
+    """
+    names = next((tuple(map(str, frame.columns)) for frame in inputs if hasattr(frame, "columns")), ())
+    if not (names and data.preparation.knows_inputs) or len(set(names)) < len(names):
+        return data
+    if are_required:
+        return data.with_fitted(columns=dict.fromkeys(names))
+    return data.with_fitted(array_columns=names)
+
+
+def inputs_of(parts: Iterable[Any]) -> Iterator[Any]:
+    """Yield the inputs of those parts that are pairs."""
+    return (part[0] for part in parts if is_pair(part))
 
 
 def names_only(part: Any) -> Any:

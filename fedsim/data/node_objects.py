@@ -14,7 +14,7 @@ from fedsim.data.draws import generator
 from fedsim.data.holding import Holding, placement_for
 from fedsim.data.in_memory import task_of_column
 from fedsim.data.missing import filled, with_fills_for_new_rows, with_matching_gaps
-from fedsim.data.names_of_parts import compare_names, names_only, refuse_moved_columns
+from fedsim.data.names_of_parts import compare_names, inputs_of, names_only, refuse_moved_columns, with_column_names
 from fedsim.data.node_partition import OWN_SETS, HeldLists
 from fedsim.data.node_tables import encode_tables, joined
 from fedsim.data.notes import under
@@ -79,6 +79,7 @@ def data_of_nodes(
     if not keeps_records:
         options["holding"] = holding
     data, training = joined_client_data(held, common, keeps_records, **options)
+    data = with_column_names(data, inputs_of(names_of_all.values()))  # All ranks must record the same names.
     inputs = getattr(data.features, "names", None) or data.features.shape[1:]
     holding.refuse_differences([f"inputs {list(inputs)} and labels {list(data.labels.shape[1:])}"] * len(clients))
 

@@ -26,10 +26,12 @@ class Preparation:
         columns: the named inputs in their order, each with its categories, or with None if it has numbers.
         positions: all columns of a table without names, including the label and dropped ones.
         array_shape: the shape of one record, if the inputs were an array.
+        array_columns: the names of a frame's columns, if the later steps know them only by position.
         array_type: "real", or for a network "whole" or "bytes". Bytes are divided by 255.
         array_name: the name of this array in an archive.
         first_index: the index of the first feature, if the inputs were a LIBSVM file.
         has_lost_markers: whether listed categories such as NA were read as missing, as before version 0.10.0.
+        decimal_mark: that of the training files, if they are text and their numbers have one.
         filled: the number or the category of a missing cell, by column. None stands for zeros in all categories.
         dropped: the indices of the constant features that are removed after the one-hot encoding.
         ranges: the interval of a column, to which it is clipped, and which is mapped to [-1, 1].
@@ -37,16 +39,19 @@ class Preparation:
         mean, deviation: those of each feature or channel. A feature with the deviation 0 becomes 0.
         label: the name of the predicted column.
         has_text_labels: whether the labels were text, even if they look like numbers.
+        class_spellings: the text of numeric classes in the training files, such as {"7": "007"}, if it is unique.
         target_shift, target_scale: a raw target equals `target_shift + target_scale * target`.
     """
 
     columns: Mapping[str, Sequence[str] | None] = field(default_factory=dict)
     positions: Sequence[str] = ()
     array_shape: Sequence[int] | None = None
+    array_columns: Sequence[str] = ()
     array_type: str = "real"
     array_name: str = "X"
     first_index: int | None = None
     has_lost_markers: bool = False
+    decimal_mark: str = ""
     filled: Mapping[str, float | str | None] = field(default_factory=dict)
     dropped: Sequence[int] = ()
     ranges: Mapping[str, Sequence[float]] = field(default_factory=dict)
@@ -57,6 +62,7 @@ class Preparation:
     shape: Sequence[int] | None = None
     label: str = ""
     has_text_labels: bool = False
+    class_spellings: Mapping[str, str] = field(default_factory=dict)
     target_shift: float = 0.0
     target_scale: float = 1.0
 

@@ -238,7 +238,7 @@ def decimal_point(file: str, cells: Iterable[str], delimiter: str | None) -> str
     Raises:
         InputError: a number such as 1,250 may be 1250 or 1.25, and the other numbers do not decide.
     """
-    proven_marks, ambiguous_number_by_mark = _evidence_of_decimal_marks(cells)
+    proven_marks, ambiguous_number_by_mark = evidence_of_decimal_marks(cells)
     if proven_marks:
         return "," if proven_marks == {","} else "."
     # Countries with decimal commas separate their cells by semicolons, and may separate thousands by points.
@@ -254,7 +254,7 @@ def decimal_point(file: str, cells: Iterable[str], delimiter: str | None) -> str
     return "."
 
 
-def _evidence_of_decimal_marks(cells: Iterable[str]) -> tuple[set[str], dict[str, str]]:
+def evidence_of_decimal_marks(cells: Iterable[str]) -> tuple[set[str], dict[str, str]]:
     """Return what the numbers among the cells reveal about the decimal mark, "." or ",".
 
     The first result has the marks that are certainly decimal marks, such as the comma of 1,5. The second maps a mark to

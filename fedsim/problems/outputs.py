@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
 from fedsim.data.records import Data
+
+INVERSE_LINKS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
+    "": lambda outputs: outputs,
+    "exp": torch.exp,
+    "sigmoid": torch.sigmoid,
+    "softmax": lambda outputs: outputs.softmax(dim=1),
+    "tanh(x/2)": lambda outputs: torch.tanh(outputs / 2),
+}
+"""Functions from the outputs of a regression to the mean of its labels, by name."""
 
 
 @dataclass(frozen=True)
@@ -28,6 +38,7 @@ class Outputs:
         takes_integers: whether a network gets whole numbers, such as tokens.
         network: the keys of a built-in network, from which it can be created again.
         obstacle: the reason why fedsim cannot predict with this model, if there is one.
+        inverse_link: the key of `INVERSE_LINKS` that the loss implies. Folders of version 0.10.0 have None.
     """
 
     classes: Sequence[Any] | None = None
@@ -40,6 +51,11 @@ class Outputs:
     takes_integers: bool = False
     network: Mapping[str, Any] | None = None
     obstacle: str = ""
+    inverse_link: str | None = ""
+
+    def predicted_numbers(self, outputs: torch.Tensor) -> torch.Tensor:
+        """Return the outputs of a regression in the units of its labels, as float64."""
+        return INVERSE_LINKS[self.inverse_link or ""](outputs.double())
 
     def predicted_classes(self, outputs: NDArray[Any]) -> NDArray[Any]:
         if self.axis is None:

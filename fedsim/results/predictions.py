@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-import copy
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,13 +19,16 @@ from fedsim.components import user_code
 from fedsim.data.new_rows import input_blocks
 from fedsim.errors import InputError, few
 from fedsim.problems.network import module_of
+from fedsim.problems.networks.losses import inverse_link_of
 from fedsim.problems.networks.reader import Reader
 from fedsim.problems.parameters import ModelKeys
 from fedsim.results.folder import PREPARATION
-from fedsim.results.models import Tensors, Which, load_dense_state
+from fedsim.results.models import Which, read_model, read_vector, resolve_node_name
 from fedsim.results.ownership import guarded, saved_scenario
+from fedsim.results.prediction_file import write_classes, write_numbers
 from fedsim.results.preparation_file import Fitted, fitted_again, read_fitted
 from fedsim.results.result import Folder, Result, load_run
+from fedsim.scenario.validate import is_too_large
 
 if TYPE_CHECKING:
     from fedsim.problems.outputs import Outputs
@@ -34,43 +41,50 @@ class Predictor:
 
     Args:
         run: a finished run, its folder, or a study with one reported run.
-        which: the model, as in `Result.model`.
+        which: the model, as in `Result.predict`.
         module: an instance of the network's class, if another script has trained it. A copy gets the trained values.
 
     Raises:
         InputError: the run has no such model, or its problem is no linear problem or network on tables or arrays.
     """
 
-    def __init__(self, run: Folder, which: Which = "mean", module: torch.nn.Module | None = None) -> None:
-        self._run = run if isinstance(run, Result) else load_run(run)
-        self._model: Any = self._run.model(which)
-        self._preparation, self._outputs, _ = fitted_in(self._run)
-        if self._outputs.obstacle:
-            raise InputError(f"predict: {self._outputs.obstacle}. Call result.model() yourself")
-        if self._outputs.input_shape is None:
-            if module is not None:
-                raise InputError("predict: the run has trained a linear problem, and no network. Remove module")
-            n_outputs = len(self._outputs.classes or ()) if self._outputs.axis else 1
-            self._model = self._model.reshape(n_outputs, -1)
-        elif module is not None or isinstance(self._model, Tensors):
-            state = self._model.state_dict()
-            self._model = _untrained_network(self._run, self._outputs) if module is None else copy.deepcopy(module)
-            self._model.to("cpu", getattr(torch, self._run.facts["problem"]["dtype"])).eval()
-            try:
-                load_dense_state(self._model, state)
-            except RuntimeError as error:
-                raise InputError(f"predict: the trained values do not fit. Give the run's class. {error}") from None
+    def __init__(self, run: Folder, which: Which | None = None, module: torch.nn.Module | None = None) -> None:
+        self._run = run = run if isinstance(run, Result) else load_run(run)
+        # A run without the model gets that error, although it has no preparation either.
+        choice = resolve_node_name(run.complete_folder, "mean" if which is None else which)
+        read_vector(run.complete_folder, choice)
+        self._preparation, outputs, _ = fitted_in(run)
+        if outputs.obstacle:
+            raise InputError(f"predict: {outputs.obstacle}. Call result.model() yourself")
+        if outputs.input_shape is None and module is not None:
+            raise InputError("predict: the run has trained a linear problem, and no network. Remove module")
+
+        self._outputs, notes_on_link = _with_inverse_link(outputs, run)
+        create = partial(_untrained_network, run, outputs)
+        self._model: Any
+        self._model, notes = read_model(run.complete_folder, choice, run.folder, module, create)
+        if outputs.input_shape is None:
+            self._model = self._model.reshape(len(outputs.classes or ()) if outputs.axis else 1, -1)
+        for note in (*notes_on_choice(run, which), *notes, *notes_on_link):
+            warnings.warn(f"predict: {note}", stacklevel=2)
 
     def predict(self, rows: Any) -> NDArray[Any]:
         """See `Result.predict`."""
         outputs = self._raw_outputs(rows)
         if self._outputs.classes is not None:
             return self._outputs.predicted_classes(outputs)
-        targets = outputs.reshape(len(outputs), *self._outputs.label_shape)
+        numbers = self._outputs.predicted_numbers(torch.from_numpy(outputs)).numpy()
+        targets = numbers.reshape(len(outputs), *self._outputs.label_shape)
         return self._preparation.target_shift + self._preparation.target_scale * targets
 
     def predict_proba(self, rows: Any) -> pd.DataFrame:
         """See `Result.predict_proba`."""
+        self._refuse_without_probabilities()
+        table = self._outputs.probabilities(self._raw_outputs(rows))
+        index = rows.index if isinstance(rows, pd.DataFrame) else None
+        return pd.DataFrame(table, index, pd.Index(self._outputs.classes or range(table.shape[1])), copy=False)
+
+    def _refuse_without_probabilities(self) -> None:
         meaning = self._outputs
         if meaning.classes is None:
             raise InputError("predict_proba: the model is a regression, which has no classes. Use predict")
@@ -78,9 +92,16 @@ class Predictor:
             raise InputError("predict_proba: the loss is no cross-entropy, so it defines no probabilities. Use predict")
         if meaning.label_shape:
             raise InputError("predict_proba: each record has several labels, which do not fit one table. Use predict")
-        table = meaning.probabilities(self._raw_outputs(rows))
-        index = rows.index if isinstance(rows, pd.DataFrame) else None
-        return pd.DataFrame(table, index, pd.Index(meaning.classes or range(table.shape[1])), copy=False)
+
+    def _write(self, rows: Path, file: Path, with_probabilities: bool) -> int:
+        """Write the file of `fedsim predict`, and return its number of rows."""
+        if with_probabilities:
+            self._refuse_without_probabilities()
+        with _within_memory(rows):
+            if self._outputs.classes is None:
+                return write_numbers(file, self.predict(rows))
+            outputs = self._raw_outputs(rows)
+            return write_classes(file, outputs, self._outputs, self._preparation.class_spellings, with_probabilities)
 
     def coefficients(self) -> pd.Series | pd.DataFrame:
         """See `Result.coefficients`."""
@@ -105,12 +126,13 @@ class Predictor:
     def _raw_outputs(self, rows: Any) -> NDArray[np.float64]:
         is_linear = self._outputs.input_shape is None
         call = self._of_linear_model if is_linear else self._of_network
-        try:
-            return np.concatenate([*map(call, input_blocks(rows, self._preparation, takes_sparse=is_linear))])
-        except InputError as error:
-            reason = str(error).removeprefix("data.file: ").removeprefix("data 'new rows': ")
-            file = f"{rows}: " if isinstance(rows, str | Path) and str(rows) not in reason else ""
-            raise InputError(f"predict: {file}{reason}") from None
+        with _within_memory(rows):
+            try:
+                return np.concatenate([*map(call, input_blocks(rows, self._preparation, takes_sparse=is_linear))])
+            except InputError as error:
+                reason = str(error).removeprefix("data.file: ").removeprefix("data 'new rows': ")
+                file = f"{rows}: " if isinstance(rows, str | Path) and str(rows) not in reason else ""
+                raise InputError(f"predict: {file}{reason}") from None
 
     def _of_linear_model(self, features: Any) -> NDArray[np.float64]:
         return features.reshape(features.shape[0], -1) @ self._model.T
@@ -128,6 +150,55 @@ class Predictor:
             scores = read(batch) if len(batch) > 1 else read(torch.cat([batch, batch]))[:1]
             outputs.append(scores.double().numpy(force=True))
         return np.concatenate(outputs)
+
+
+@contextmanager
+def _within_memory(rows: Any) -> Iterator[None]:
+    """Turn a lack of memory into an InputError."""
+    try:
+        yield
+    except (MemoryError, RuntimeError) as error:
+        if not is_too_large(error):
+            raise
+        file = f"{rows}: " if isinstance(rows, str | Path) else ""
+        raise InputError(
+            f"predict: {file}the rows are too many for the memory of this process. Split them into several files, or"
+            " pass parts to one fedsim.Predictor, as from pandas.read_csv(file, chunksize=1_000_000)"
+        ) from None
+
+
+def notes_on_choice(run: Result, which: Which | None) -> list[str]:
+    """Return notes if the run's scores belong to another model than `which`. None stands for the default."""
+    notes = []
+    if which is None and run.facts.get("personal"):
+        notes.append(
+            "the nodes of this run have personal models, but this is the common one, whose scores may be much worse."
+            " Select a node with --node or `which`, or confirm the common model with the value mean"
+        )
+    if run.facts.get("own_prediction"):
+        notes.append(
+            f"the run's scores come from the method `prediction` of {run.facts['algorithm']}, which is not stored."
+            " This is a single model, whose scores may differ"
+        )
+    if unsaved := run.facts.get("unsaved_models"):
+        notes.append(
+            f"the metrics {few(f'{name}.*' for name in unsaved)} belong to further models, which are not stored. This"
+            " model has the scores without such a prefix"
+        )
+    return notes
+
+
+def _with_inverse_link(outputs: Outputs, run: Result) -> tuple[Outputs, list[str]]:
+    """Complete the outputs of a folder of version 0.10.0 from its scenario, or return a note if that lacks the loss."""
+    if outputs.inverse_link is not None or outputs.classes is not None or outputs.has_squared_loss:
+        return outputs, []
+    if "problem" in run.facts.get("objects", ()):
+        return outputs, [
+            "version 0.10.0 has not stored this network's loss, so these are its raw outputs. If they are logarithms"
+            " or logits, convert them, or run the script again"
+        ]
+    loss = getattr(torch.nn.functional, str(run.settings["problem"].get("loss")), None)
+    return replace(outputs, inverse_link=inverse_link_of(loss)), []
 
 
 def fitted_in(run: Result) -> Fitted:
@@ -159,7 +230,7 @@ def _untrained_network(run: Result, outputs: Outputs) -> torch.nn.Module:
     sizes = run.facts["problem"]["sizes"]
     if outputs.network and ":" not in outputs.network["model"]:
         keys = ModelKeys(**outputs.network)
-        return module_of(keys, keys.model, sizes, seed=0, base=run.folder)
+        return module_of(keys, keys.model, sizes, seed=0, base=run.folder)  # Its `state_dict` has all random numbers.
     if run.facts.get("objects"):
         raise InputError(
             f"predict: the class of this network ({run.facts['problem']['model']}) belongs to the script that trained"
@@ -174,4 +245,4 @@ def _untrained_network(run: Result, outputs: Outputs) -> torch.nn.Module:
         )
     keys = scenario.components["problem"]
     with guarded(run.folder):
-        return module_of(keys, keys.model, sizes, seed=0, base=scenario.base)
+        return module_of(keys, keys.model, sizes, keys.model_seed(scenario.data_seed), scenario.base)

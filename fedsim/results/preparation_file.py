@@ -16,7 +16,7 @@ from fedsim.data.preparation import Preparation
 from fedsim.errors import InputError, few
 from fedsim.files import whole
 from fedsim.problems.held_out import HeldOut
-from fedsim.problems.outputs import Outputs
+from fedsim.problems.outputs import INVERSE_LINKS, Outputs
 from fedsim.results.folder import PREPARATION, to_json
 from fedsim.system.earlier_inputs import earlier_inputs
 
@@ -53,8 +53,11 @@ def fitted_of(problem: Problem, is_private: bool) -> Fitted | None:
     data, outputs = smooth.data, smooth.described_outputs()
     if is_private and not data.statistics:
         # `missing: mean` has not affected the training, so its means must not leave the guarantee here.
+        # The same holds for the spelling of numbers, which a single record can change.
         public = {name: value for name, value in data.preparation.filled.items() if name in data.ranged}
-        return outputs and Fitted(replace(data.preparation, filled=public), outputs)
+        return outputs and Fitted(
+            replace(data.preparation, filled=public, decimal_mark="", class_spellings={}), outputs
+        )
     return outputs and Fitted(data.preparation, outputs, data.statistics if is_private else ())
 
 
@@ -65,7 +68,10 @@ def read_fitted(folder: Path) -> Fitted | None:
         return None
     try:
         content = json.loads(file.read_text(encoding="utf-8"))
-        outputs, uncovered = Outputs(**content.pop("outputs")), tuple(content.pop("uncovered"))
+        outputs = Outputs(**{"inverse_link": None} | content.pop("outputs"))
+        if outputs.inverse_link and outputs.inverse_link not in INVERSE_LINKS:
+            raise ValueError(f"unknown inverse_link {outputs.inverse_link!r}")
+        uncovered = tuple(content.pop("uncovered"))
         arrays = {name: np.array(content[name], float) for name in ("mean", "deviation") if content[name] is not None}
         return Fitted(Preparation(**content | arrays), outputs, uncovered)
     except (ValueError, TypeError, LookupError, AttributeError) as error:

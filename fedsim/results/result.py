@@ -10,6 +10,7 @@ import platform
 import shutil
 import sys
 import tempfile
+import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -94,7 +95,8 @@ class _Folder:
 
         For a network, this is its module in evaluation mode. If another script trained a custom class, the module only
         contains the tensors (`state_dict()`) and cannot compute outputs. For a black box, it is the point in your
-        units, and for other problems the vector x `[dim]`.
+        units, and for other problems the vector x `[dim]`. A warning names any attributes whose trained values the
+        module lacks.
 
         Raises:
             InputError: the run did not save this model, or this is a study with several reported runs.
@@ -102,28 +104,33 @@ class _Folder:
         from fedsim.results.models import read_model
 
         run = _only_run(self)
-        return read_model(run.complete_folder, which, trained_in=run.folder)
+        model, notes = read_model(run.complete_folder, which, trained_in=run.folder)
+        for note in notes:
+            warnings.warn(f"model: {note}", stacklevel=2)
+        return model
 
-    def predict(self, rows: Any, which: Which = "mean", *, module: torch.nn.Module | None = None) -> NDArray[Any]:
+    def predict(self, rows: Any, which: Which | None = None, *, module: torch.nn.Module | None = None) -> NDArray[Any]:
         """Return a class, or a number in the units of the target, for each raw row. This needs no training data.
 
         Args:
             rows: a DataFrame or a file, whose columns are matched by name. Further columns are ignored. If the training
                 data had no names, give a dense or sparse array.
-            which: the model, as in `model`.
+            which: the model, as in `model`. By default, it is "mean", with a warning if the nodes have personal models.
             module: an instance of the network's class, if another script has trained it.
 
         Raises:
             InputError: a column is missing, or has a gap that the run did not fill. Or the problem is no linear problem
-                or network on tables or arrays. An unknown category only gets a warning.
+                or network on tables or arrays. An unknown category and a filled gap only get a warning.
         """
         return fedsim.Predictor(_only_run(self), which, module).predict(rows)
 
-    def predict_proba(self, rows: Any, which: Which = "mean", *, module: torch.nn.Module | None = None) -> pd.DataFrame:
+    def predict_proba(
+        self, rows: Any, which: Which | None = None, *, module: torch.nn.Module | None = None
+    ) -> pd.DataFrame:
         """Return the probabilities of a classifier, with one column for each class; see `predict`."""
         return fedsim.Predictor(_only_run(self), which, module).predict_proba(rows)
 
-    def coefficients(self, which: Which = "mean") -> pd.Series | pd.DataFrame:
+    def coefficients(self, which: Which | None = None) -> pd.Series | pd.DataFrame:
         """Return the coefficients of a linear problem in raw units, by column name, and last the `intercept`.
 
         A category has the name `column=value`. With two classes, they give the log-odds of the class after which the

@@ -126,6 +126,11 @@ class NodeStates:
         states_copy._omitted_names = {}  # Encoding the copy adds names, which must not reach the original.
         return states_copy
 
+    def changed_in_model(self) -> list[str]:
+        """Return the names of the model's attributes whose value on some node is not the initial one."""
+        keys = {key for state in self._states.values() for key in state}
+        return sorted({name_of(key) for key in keys if key[0].startswith("model") and not key[0].endswith(HOOKS)})
+
     def apply_to(self, model: torch.nn.Module, node: int | None) -> None:
         """Set the attributes of `model` to those of a node, or of the common model if `node` is None.
 

@@ -40,7 +40,7 @@ def run_on(problem):
     return fedsim.run(scenario() | {"problem": problem})
 
 
-@pytest.mark.filterwarnings("ignore:predict. column 'ward' has categories")
+@pytest.mark.filterwarnings("ignore:predict. column 'ward' has categories", "ignore:predict. missing cells are filled")
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 40))])
 def test_raw_test_rows_give_the_test_loss_of_the_run(seed):
     """This holds for random combinations of the keys of `data`, for frames and for files."""
@@ -148,7 +148,10 @@ def test_each_row_of_a_file_gets_a_prediction():
     table = pd.concat(patients(seed=node) for node in range(4))
     Path("new.csv").write_text("age,ward,sex,height\n30,old,F,1.8\n,,,\n30,old,F,1.8\n")
     usual = {"age": table.age.mean(), "height": table.height.mean(), "ward": "west", "sex": table.sex.mode()[0]}
-    first, empty, last = result.predict("new.csv")
+    with pytest.warns(
+        UserWarning, match="filled as in training: 'sex' in 1, 'ward' in 1, 'height' in 1, 'age' in 1 of 3"
+    ):
+        first, empty, last = result.predict("new.csv")
     assert first == pytest.approx(last)
     assert [empty] == pytest.approx(result.predict(pd.DataFrame([usual])))
 
@@ -333,7 +336,7 @@ def test_frames_and_files_may_spell_categories_differently(kind):
     table.astype({"band": str}).to_parquet("all.parquet")
     result = trained("ridge", kind=kind, file=f"all.{kind}", categorical=["old"], missing="mean")
     np.testing.assert_allclose(result.predict(table), result.predict("all.csv"))
-    with pytest.warns(UserWarning, match="keep_default_na"):
+    with pytest.warns(UserWarning, match="keep_default_na"), pytest.warns(UserWarning, match="filled"):
         result.predict(pd.read_csv("all.csv"))
 
 

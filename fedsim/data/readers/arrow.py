@@ -69,8 +69,13 @@ def frame_table(frame: Any) -> pyarrow.Table:
     """Return a pandas frame without its index, with the errors of `frame_columns`."""
     import pyarrow
 
+    # Arrow has no sparse columns.
+    if any(hasattr(dtype, "fill_value") for dtype in np.atleast_1d(getattr(frame, "dtypes", ()))):
+        frame = frame.apply(lambda cells: cells.sparse.to_dense() if hasattr(cells, "sparse") else cells)
     try:
         return pyarrow.Table.from_pandas(frame, preserve_index=False)
+    except MemoryError:
+        raise
     except (pyarrow.ArrowException, ValueError) as error:
         raise InputError(f"data: the frame cannot be read: {'; '.join(map(str, error.args))}") from None
 

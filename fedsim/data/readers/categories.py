@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -135,6 +135,15 @@ def places_among(known: Sequence[str], levels: Sequence[str]) -> NDArray[np.int6
     counts = Counter(numbers)
     by_number = {number: place for place, number in enumerate(numbers) if number is not None and counts[number] == 1}
     return np.array([by_text.get(level, by_number.get(_plain_number(level), -1)) for level in levels], np.int64)
+
+
+def unique_spellings(classes: Sequence[str], cells: Iterable[str]) -> dict[str, str]:
+    """Return the text of each numeric class whose distinct `cells` are a single one, if it differs from its name."""
+    texts_by_number: dict[float, list[str]] = {}
+    for text in cells:
+        texts_by_number.setdefault(_plain_number(text), []).append(text)
+    texts = {name: texts_by_number.get(_plain_number(name), []) for name in classes if PLAIN_NUMBER.fullmatch(name)}
+    return {name: own[0] for name, own in texts.items() if len(own) == 1 and own[0] != name}
 
 
 def _plain_number(text: str) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -39,12 +39,27 @@ class Matrix:
             return frozenset(self.names if np.isfinite(self.values.sum()) else ())
 
 
-class Columns(dict[str, NDArray[Any]]):
-    """Columns by name. `matrix` contains some of them as one array."""
+class Spelling(NamedTuple):
+    """How the first rows of a text file write numbers.
 
-    def __init__(self, columns: Mapping[str, NDArray[Any]], matrix: Matrix) -> None:
+    Attributes:
+        decimal_mark: a point or a comma, or empty if no number has one.
+        labels: the distinct cells of the label column.
+    """
+
+    decimal_mark: str = ""
+    labels: frozenset[str] = frozenset()
+
+
+class Columns(dict[str, NDArray[Any]]):
+    """Columns by name. `matrix` contains some of them as one array, and a text file has a `spelling`."""
+
+    def __init__(
+        self, columns: Mapping[str, NDArray[Any]], matrix: Matrix | None, spelling: Spelling | None = None
+    ) -> None:
         super().__init__(columns)
         self.matrix = matrix
+        self.spelling = spelling
 
 
 def _matrix_columns_of_features(

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import csv
 import re
+import warnings
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, pairwise
-from typing import Literal
+from typing import Literal, NamedTuple
 
+from fedsim.data.readers.columns import Spelling
 from fedsim.errors import InputError, few
-from fedsim.formats.text import ERRORS, SEPARATOR_LINE, decimal_point, split_row
+from fedsim.formats.text import ERRORS, SEPARATOR_LINE, decimal_point, evidence_of_decimal_marks, split_row
 
 MISSING = ("", "NaN", "nan", "NA", "N/A", "n/a", "null", "NULL", "?", *ERRORS)
 """Cells with these texts count as missing."""
@@ -36,6 +38,18 @@ Rows = Sequence[Sequence[str]]
 RowKind = Literal["record", "header", "ambiguous"]
 
 
+class Request(NamedTuple):
+    """What a reader knows about a table whose rows must all be returned, even if their cells are missing.
+
+    Attributes:
+        used: a function from the names of all columns to those of the needed ones. The others are not examined.
+        decimal_mark: that of the training file, if it is known. It decides numbers such as 1.250, unless others do.
+    """
+
+    used: Callable[[list[str]], Collection[str]]
+    decimal_mark: str = ""
+
+
 @dataclass(frozen=True)
 class Layout:
     """Layout of a text table.
@@ -48,6 +62,9 @@ class Layout:
         decimal_mark: decimal point or comma.
         text_places: the columns that stay text, by index, each with the categories that outrank `MISSING`.
         keeps_empty_rows: whether a row of missing cells is a record.
+        unused_places: the columns that are not read.
+        spelling: that of the numbers and labels.
+        knows_mark: whether the training file has the same mark, so that the other one separates thousands.
     """
 
     n_lines_above: int
@@ -57,6 +74,9 @@ class Layout:
     decimal_mark: str
     text_places: Mapping[int, Collection[str]]
     keeps_empty_rows: bool = False
+    unused_places: Collection[int] = ()
+    spelling: Spelling | None = None
+    knows_mark: bool = False
 
 
 def layout(
@@ -69,6 +89,7 @@ def layout(
     quote: str = "",
     texts: Collection[str] = (),
     whole: bool = True,
+    request: Request | None = None,
 ) -> Layout:
     """Return the layout of a table.
 
@@ -81,6 +102,7 @@ def layout(
         quote: quotation mark around cells (default: detect it).
         texts: columns that stay text, optionally with their known categories. They are ignored like those in `drop`.
         whole: whether `text` is the complete file.
+        request: the needed columns, and the decimal mark of the training file.
 
     Raises:
         InputError: the layout is ambiguous, or the table has two header lines.
@@ -95,15 +117,29 @@ def layout(
     separator = _detect_separator(sample, quote)
     lines_above_row, rows = _parse_rows(lines, separator, quote, whole)
     names, first_record = _names_and_first_record(file, rows, header, label)
+    if request and names == tuple(map(str, range(len(names)))) and list(names) != rows[max(first_record - 1, 0)]:
+        first_record = _first_of_sparse_records(rows, first_record)
     records = [row for row in rows[first_record:] if len(row) == len(names)]
+    stripped = [name.strip() for name in names]
+    unused = set(stripped).difference(request.used(stripped)) if request else set()
+    numbers = _numeric_columns(names, records, ignored={*drop, *texts})
+    used_numbers = {name: cells for name, cells in numbers.items() if name not in unused}
+    mark = _mark_of_request(file, numbers, unused, separator, request.decimal_mark, len(names)) if request else ""
+    mark = mark or _decimal_mark(file, used_numbers, separator)
     categories = texts if isinstance(texts, Mapping) else dict.fromkeys(texts, ())
+    shows_mark = any(mark in cell for cells in used_numbers.values() for cell in cells)
+    labels = frozenset(row[place] for place, name in enumerate(stripped) if name == label for row in records)
     return Layout(
         n_lines_above=lines_above_row[first_record],
         names=names,
         separator=separator,
         quote=quote,
-        decimal_mark=_decimal_mark(file, names, records, separator, ignored={*drop, *texts}),
+        decimal_mark=mark,
         text_places={place: categories[name.strip()] for place, name in enumerate(names) if name.strip() in texts},
+        keeps_empty_rows=request is not None,
+        unused_places={place for place, name in enumerate(stripped) if name in unused},
+        spelling=Spelling(mark if shows_mark else "", labels),
+        knows_mark=request is not None and request.decimal_mark == mark,
     )
 
 
@@ -209,6 +245,20 @@ def _names_and_first_record(file: str, rows: Rows, header: bool | None, label: s
                 f" {few(map(repr, below[0]), 5)}). Keep one line with names of columns."
             )
     return tuple(name.removeprefix("# ") for name in first), top + 1  # `numpy.savetxt` writes the header as a comment.
+
+
+def _first_of_sparse_records(rows: Rows, top: int) -> int:
+    """Return the first record of a table without names. Rows above `top` count, unless they have a word as a title."""
+    below = [row for row in rows[top:] if len(row) == len(rows[top])]
+    first = top
+    for index in reversed(range(top)):
+        if len(rows[index]) == len(rows[top]) and all(
+            pattern.fullmatch(cell) for cell, pattern in _cells_above_values(rows[index], below)
+        ):
+            first = index
+        elif rows[index]:
+            break
+    return first
 
 
 def _is_second_header(row: Sequence[str], below: Rows) -> bool:
@@ -317,17 +367,43 @@ def _pattern_of(column: Sequence[str]) -> re.Pattern[str] | None:
     return None
 
 
-def _decimal_mark(file: str, names: Sequence[str], records: Rows, separator: str, ignored: Collection[str]) -> str:
-    """Return the decimal mark of the columns in which at least 90% of the filled cells look like numbers."""
-    # Without any comma, only a semicolon could make a point ambiguous.
-    if separator != ";" and not any("," in "".join(row) for row in records):
-        return "."
+def _numeric_columns(names: Sequence[str], records: Rows, ignored: Collection[str]) -> dict[str, list[str]]:
+    """Return the filled cells of the columns that have a point or a comma, and of which 90% look like numbers."""
     columns = dict[str, list[str]]()
     for name, cells in zip(names, zip(*records, strict=True), strict=False):
+        if name in ignored or {".", ","}.isdisjoint("".join(cells)):
+            continue
         present = [cell for cell in cells if cell not in MISSING]
-        n_numbers = sum(bool(NUMBER.fullmatch(cell)) for cell in present)
-        if name not in ignored and 10 * n_numbers >= 9 * len(present):
+        if 10 * sum(bool(NUMBER.fullmatch(cell)) for cell in present) >= 9 * len(present):
             columns[name] = ["".join(cell.split()) for cell in present]
+    return columns
+
+
+def _mark_of_request(
+    file: str, numbers: Mapping[str, list[str]], unused: Collection[str], separator: str, of_training: str, width: int
+) -> str:
+    """Return the decimal mark of the training file, or else that of the unused columns, unless the used ones decide."""
+    proven, ambiguous = evidence_of_decimal_marks(
+        cell for name, cells in numbers.items() if name not in unused for cell in cells
+    )
+    if proven:
+        return ""
+    of_unused, _ = evidence_of_decimal_marks(cell for name in unused for cell in numbers.get(name, ()))
+    suggested = of_unused.pop() if len(of_unused) == 1 else ""
+    if not of_training:
+        return suggested
+    suggested = suggested or {";": ",", ",": "." if width > 1 else ""}.get(separator, "")
+    if suggested != of_training and (number := ambiguous.get(suggested)):
+        warnings.warn(
+            f"predict: {file.removeprefix('data.file: ')}: {number!r} counts as {number.replace(suggested, '')}, since"
+            f" the training file has the decimal mark {of_training!r}. If that is wrong, use this mark here, too",
+            stacklevel=2,
+        )
+    return of_training
+
+
+def _decimal_mark(file: str, columns: Mapping[str, list[str]], separator: str) -> str:
+    """Return the decimal mark of the `_numeric_columns`."""
 
     def first_match(pattern: re.Pattern[str]) -> str | None:
         matches = ((cell, name) for name, cells in columns.items() for cell in cells if pattern.fullmatch(cell))

@@ -9,7 +9,7 @@ import sys
 import unicodedata
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from fedsim.data.missing import missing_cells
 from fedsim.data.readers.arrow import is_text, levels_of_text, named_columns
 from fedsim.data.readers.columns import Columns, Matrix, in_one_pass
-from fedsim.data.readers.csv_layout import MISSING, Layout, layout
+from fedsim.data.readers.csv_layout import MISSING, Layout, Request, layout
 from fedsim.errors import InputError, quoted
 from fedsim.formats.compressed import opened
 from fedsim.formats.text import UTF16, utf8
@@ -52,7 +52,7 @@ def csv_columns(
     drop: Collection[str] = (),
     quote: str = "",
     texts: Collection[str] = (),
-    keeps_empty_rows: bool = False,
+    request: Request | None = None,
 ) -> dict[str, NDArray[Any]]:
     """Return the columns of a text table by name, each as an array `[N]`.
 
@@ -71,7 +71,7 @@ def csv_columns(
         quote: quotation mark around cells (default: detect it).
         texts: columns that stay text, even if they look like numbers or dates. A mapping also gives known categories
             of each, which count even if they look like a missing cell, as NA does.
-        keeps_empty_rows: whether a row of missing cells is a record. A blank line never is.
+        request: with it, a row of missing cells is a record, but a blank line is not. Unused columns are all NaN.
 
     Raises:
         InputError: the file is not a table, its layout is ambiguous, or two columns have the same name.
@@ -84,9 +84,16 @@ def csv_columns(
                 raise InputError(f"{name} is not a text file. Save the table as CSV or Parquet.")
             text = start.decode("utf-8-sig", "replace")
             form = layout(
-                name, text, header=header, label=label, drop=drop, quote=quote, texts=texts, whole=is_whole_file
+                name,
+                text,
+                header=header,
+                label=label,
+                drop=drop,
+                quote=quote,
+                texts=texts,
+                whole=is_whole_file,
+                request=request,
             )
-            form = replace(form, keeps_empty_rows=keeps_empty_rows)
             if any("\N{REPLACEMENT CHARACTER}" in title for title in form.names):
                 raise InputError(
                     f"{name}: names of columns are not in UTF-8. Save the file as such (of Excel: CSV UTF-8)."
@@ -94,7 +101,7 @@ def csv_columns(
             if form.separator == " ":
                 return _read_by_pandas(table, form)
             return _read_by_arrow(table, form, non_features={label, *drop})
-    except InputError:
+    except (InputError, MemoryError):
         raise
     except (pyarrow.ArrowException, OSError, EOFError, ValueError) as error:
         raise InputError(f"{name} is not a readable CSV file: {_readable_message(error)}") from None
@@ -220,6 +227,8 @@ class _ArrowReader:
         def treat_row_of_wrong_width(row: Any) -> str:
             return "error" if row.text.strip(form.separator + " \t") else "skip"
 
+        # Arrow converts no cell of a column that it does not find, and keeps its place.
+        included = [f"unused {k}" if k in form.unused_places else str(k) for k in range(len(form.names))]
         reading = pyarrow.csv.ReadOptions(
             skip_rows=form.n_lines_above,
             column_names=[str(place) for place in range(len(form.names))],
@@ -238,7 +247,8 @@ class _ArrowReader:
             strings_can_be_null=all(map(set(MISSING).isdisjoint, form.text_places.values())),
             decimal_point=form.decimal_mark,
             column_types=types | {str(place): pyarrow.string() for place in form.text_places},
-            include_columns=only,
+            include_columns=only or (included if form.unused_places else ()),
+            include_missing_columns=True,
         )
         return {"read_options": reading, "parse_options": parsing, "convert_options": conversion}
 
@@ -252,8 +262,10 @@ def _rewound(file: BinaryIO) -> Any:
 def _may_have_quotes(file: BinaryIO, quote: bytes) -> bool:
     if not isinstance(file, io.BufferedReader):  # Searching a compressed file would take too long.
         return True
-    with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+    # A limit on the address space may forbid the mapping.
+    with suppress(OSError), mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
         return content.find(quote) >= 0
+    return True
 
 
 def _has_floats_beyond_int64(column: pyarrow.ChunkedArray) -> bool:
@@ -272,10 +284,15 @@ def _cleaned_columns(columns: list[Any], matrix: Matrix | None, form: Layout) ->
     kept = []
     for place, column in enumerate(columns):
         is_empty = False
+        if place in form.unused_places:
+            columns[place] = np.broadcast_to(np.nan, len(column))
+            if names[place] and names[place] not in names[:place]:
+                kept.append(place)
+            continue
         if isinstance(column, pyarrow.ChunkedArray):  # The others are views of the matrix.
             is_empty = column.null_count == len(column)
             if pyarrow.types.is_string(column.type) or pyarrow.types.is_dictionary(column.type):
-                columns[place] = cleaned_text(column, form.decimal_mark, form.text_places.get(place))
+                columns[place] = cleaned_text(column, form.decimal_mark, form.text_places.get(place), form.knows_mark)
                 is_empty = not names[place] and missing_cells(columns[place]).all()  # Trimming may leave nothing.
         if names[place] or not is_empty:
             kept.append(place)
@@ -288,15 +305,18 @@ def _cleaned_columns(columns: list[Any], matrix: Matrix | None, form: Layout) ->
         # `missing_cells` would also count infinite numbers.
         is_empty_row &= np.isnan(values) if values.dtype.kind == "f" else missing_cells(values)
         if not is_empty_row.any():  # Usually, the first column already shows this. The matrix then saves a copy later.
-            return arrays if matrix is None else Columns(arrays, matrix)
-    return {name: values[~is_empty_row] for name, values in arrays.items()}
+            return Columns(arrays, matrix, form.spelling)
+    return Columns({name: values[~is_empty_row] for name, values in arrays.items()}, None, form.spelling)
 
 
-def cleaned_text(column: pyarrow.ChunkedArray, decimal_mark: str, categories: Collection[str] | None) -> Any:
+def cleaned_text(
+    column: pyarrow.ChunkedArray, decimal_mark: str, categories: Collection[str] | None, knows_mark: bool = False
+) -> Any:
     """Return a text column without blanks around its cells, or as numbers if all filled cells are numbers.
 
     The numbers are integers if all are whole and none is missing, and otherwise floats. With known `categories`, the
-    column stays text, and these keep their spelling. A column without text is returned as it is.
+    column stays text, and these keep their spelling. A column without text is returned as it is. With
+    `knows_mark`, the other mark always separates thousands.
     """
     if not is_text(column.type.value_type if pyarrow.types.is_dictionary(column.type) else column.type):
         return column
@@ -306,7 +326,7 @@ def cleaned_text(column: pyarrow.ChunkedArray, decimal_mark: str, categories: Co
     levels, codes = levels_of_text(column)
     texts = [(text if text.isascii() else unicodedata.normalize("NFC", text)).strip() for text in levels]
     numbers = []
-    for text in texts if stays_text else _without_thousands_marks(texts, decimal_mark):
+    for text in texts if stays_text else _without_thousands_marks(texts, decimal_mark, knows_mark):
         number = None if stays_text else _parse_number(text, decimal_mark)
         if number is None:
             break
@@ -322,11 +342,11 @@ def cleaned_text(column: pyarrow.ChunkedArray, decimal_mark: str, categories: Co
     return values.astype(np.int64) if are_integers and not np.isnan(values).any() else values
 
 
-def _without_thousands_marks(texts: list[str], decimal_mark: str) -> list[str]:
-    """Remove the separators of thousands from a column, if one of its numbers has both marks, as 3,426.63 does."""
+def _without_thousands_marks(texts: list[str], decimal_mark: str, knows_mark: bool) -> list[str]:
+    """Remove the separators of thousands from a column, if the mark is known, or a number has both, as 3,426.63 has."""
     mark = "," if decimal_mark == "." else "."
     grouped = re.compile(rf"[-+−]?[1-9]\d{{0,2}}([{mark}]\d{{3}})+([{decimal_mark}]\d+)?")
-    if not any("." in text and "," in text and grouped.fullmatch(text) for text in texts):
+    if not knows_mark and not any("." in text and "," in text and grouped.fullmatch(text) for text in texts):
         return texts
     return [text.replace(mark, "") if grouped.fullmatch(text) else text for text in texts]
 

@@ -6,6 +6,7 @@ import io
 import json
 import re
 from collections.abc import Collection, Mapping
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from numpy.typing import NDArray
 from fedsim.data.readers.arff import arff_columns
 from fedsim.data.readers.arrow import arrow_columns, frame_columns
 from fedsim.data.readers.columns import column_by_column, with_text_as_objects
+from fedsim.data.readers.csv_layout import Request
 from fedsim.data.readers.csv_table import csv_columns
 from fedsim.errors import InputError
 from fedsim.formats.compressed import COMPRESSION_SUFFIXES, opened
@@ -65,7 +67,7 @@ def table_columns(
     label: str = "",
     drop: Collection[str] = (),
     texts: Collection[str] = (),
-    keeps_empty_rows: bool = False,
+    request: Request | None = None,
 ) -> Columns:
     """Return the columns of a table in the form that `encode` expects.
 
@@ -77,12 +79,12 @@ def table_columns(
         label: see `csv_columns`.
         drop: see `csv_columns`.
         texts: see `csv_columns`. Formats that store the types of their columns ignore it.
-        keeps_empty_rows: see `csv_columns`.
+        request: see `csv_columns`. With it, Parquet files may have any extension, as with `kind: parquet`.
 
     Raises:
         InputError: the table cannot be read. If a command can convert it, the message contains this command.
     """
-    ending = ending_of(path)
+    ending = ".parquet" if request and _is_parquet(path) else ending_of(path)
     where = f"data.file: {path}"
     _refuse_other_formats(path, ending, where)
 
@@ -99,14 +101,23 @@ def table_columns(
         if ending == ".dta" and frame.columns[0] == "index":
             frame = _without_row_numbers(frame)
         return frame_columns(frame.rename(columns=str))
-    source: Path | bytes = path
-    if ending in EXCEL:
-        # Excel sheets may have titles and empty rows, which the CSV reader handles.
-        rows = _read_by_pandas(path, ending, where)
-        source = rows.to_csv(index=False, header=False).encode()
-    return csv_columns(
-        source, name=where, header=header, label=label, drop=drop, texts=texts, keeps_empty_rows=keeps_empty_rows
-    )
+    read = partial(csv_columns, name=where, header=header, label=label, drop=drop, texts=texts)
+    if ending not in EXCEL:
+        return read(path, request=request)
+    # Excel sheets may have titles and empty rows, which the CSV reader handles. Their numbers have no decimal mark.
+    text = _read_by_pandas(path, ending, where).to_csv(index=False, header=False).encode()
+    return read(text, request=request and request._replace(decimal_mark=""))
+
+
+def _is_parquet(path: Path) -> bool:
+    with path.open("rb") as file:
+        # The signature is followed by a field of Thrift, which is no printable character.
+        return bool(re.match(rb"PAR1[\x15-\x1c]", file.read(5))) or ending_of(path) == ".pq"
+
+
+def is_text_table(ending: str) -> bool:
+    """Return whether `table_columns` reads a file with this ending as CSV."""
+    return has_markers(ending) and ending not in (*EXCEL, ".arff")
 
 
 def has_markers(ending: str) -> bool:
@@ -159,6 +170,8 @@ def read_by_arrow(path: Path, ending: str, non_features: Collection[str] = ()) -
             with module.ParquetFile(path) as parquet:
                 return column_by_column(parquet, non_features)
         return arrow_columns(module.read_table(path))
+    except MemoryError:
+        raise
     except (pyarrow.ArrowException, OSError) as error:
         raise InputError(f"data.file: {path} is not a readable {ending} file: {error}") from None
 
@@ -217,7 +230,7 @@ def _of_json(path: Path, where: str, lines: bool) -> Columns:
             if lines:
                 return arrow_columns(pyarrow.json.read_json(file))
             return frame_columns(_frame_of_json(json.load(file)))
-        except InputError:
+        except (InputError, MemoryError):
             raise
         except (pyarrow.ArrowException, ValueError, TypeError, AttributeError) as error:
             raise InputError(f"{where} is no table of JSON records, such as [{{...}}, {{...}}]: {error}") from None

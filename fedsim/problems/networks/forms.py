@@ -24,7 +24,15 @@ from fedsim.errors import InputError, few
 from fedsim.problems.networks.classes import Classes, Predict, classes_of
 from fedsim.problems.networks.feeds import AsGiven, Collate, Converted, Feed, LabelForm
 from fedsim.problems.networks.layout import evaluating
-from fedsim.problems.networks.losses import FAILURES, OF_MODEL, Loss, check_output_width, cross_entropy, mean_square
+from fedsim.problems.networks.losses import (
+    FAILURES,
+    OF_MODEL,
+    Loss,
+    check_output_width,
+    cross_entropy,
+    inverse_link_of,
+    mean_square,
+)
 from fedsim.problems.networks.objective import settle_loss
 from fedsim.problems.networks.proof import why_unproved
 from fedsim.problems.networks.reader import Reader, accepted_by
@@ -218,6 +226,7 @@ class ShortForm(Form):
             label_shape=() if task.prepare_for_scores is _with_class_numbers else data.labels.shape[1:],
             input_shape=tuple(data.features.shape[1:]),
             takes_integers=data.preparation.array_type == "whole" and not has_real_features,
+            inverse_link=inverse_link_of(function) if task.predicts_numbers else "",
         )
         if rule and rule.predict:
             return replace(outputs, obstacle="the function of problem.predict decides the classes, and is not stored")

@@ -274,6 +274,12 @@ class Observer(Formulas):
             facts["stationarity_step"] = self._stationarity_step
         if self._optimal_loss is not None:
             facts["optimal_loss"] = self._optimal_loss
+        if self._prediction:
+            facts["own_prediction"] = True
+        # The folder has the server's model and those of the nodes, but no further ones.
+        scored = {name.partition(".")[0] for name in self.names if "." in name}
+        if unsaved := [name for name in self._model_names if name in scored and name != "server"]:
+            facts["unsaved_models"] = unsaved
         return facts
 
     @property

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -11,7 +12,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.problem import private_dim
+from fedsim.api.problem import private_dim, smooth_part
 from fedsim.api.rows import alike
 from fedsim.data.record_lists import RecordLists
 from fedsim.engine.row_blocks import Models, as_tensor, in_blocks
@@ -22,6 +23,7 @@ from fedsim.results.folder import PREPARATION
 from fedsim.results.models import BEST_FILE, NODES_FILE, cache_module, write_mean, write_points, write_rows
 from fedsim.results.preparation_file import fitted_of
 from fedsim.results.recorder import read_metrics
+from fedsim.results.unlisted_state import UnlistedState
 from fedsim.runtime.observing.padded_models import padded_mean, padded_width, write_padded_rows
 
 if TYPE_CHECKING:
@@ -86,7 +88,7 @@ class ModelSaver:
         if (stored := self._as_stored(mean, observation.models)) is not None:
             write_rows(self._folder / BEST_FILE, stored)
 
-    def save_final(self, runner: Runner) -> None:
+    def save_final(self, runner: Runner, facts: Mapping[str, Any]) -> None:
         """Write the final models and the clients' metrics, unless the user's code holds the models, as in Flower.
 
         A problem with a box may work in scaled coordinates, so its points are also written in the user's units.
@@ -94,7 +96,7 @@ class ModelSaver:
         p = self._prepared
         if not p.kind.has_models:
             return
-        self._write_final_models(runner.models())
+        self._write_final_models(runner.models(), facts)
         self._write_client_scores(runner)
         is_reported = p.layout.rank == 0 and not p.scenario.is_tuning
         if is_reported and (fitted := fitted_of(p.problem, is_private=p.setting.privacy is not None)):
@@ -102,17 +104,19 @@ class ModelSaver:
         if p.layout.rank == 0 and p.problem.box is not None:
             write_points(self._folder, p.problem.in_user_units)
 
-    def _write_final_models(self, models: Models) -> None:
+    def _write_final_models(self, models: Models, facts: Mapping[str, Any]) -> None:
         """Write the common model, which is the server's or else the mean, and the nodes' models if they differ."""
         p = self._prepared
         common = self._observer.server_or_mean_model(models)[0].numpy()
         are_equal = self._all_equal_server_model(models)
         tensor_layout, shared_tensors = p.problem.tensors()
         # Every rank caches the module: under a launcher, each runs the user's script, which may use it at its end.
-        cache_module(self._folder, p.problem.module, p.problem.node_states)
+        if p.problem.module is not None:
+            shared = common[: len(common) - private_dim(p.problem)]
+            cache_module(self._folder, p.problem.module, p.problem.node_states, facts, shared)
         if (parameters := self._as_stored(common, models)) is not None:
             n_nodes_using_common = p.layout.n if are_equal else 0
-            write_mean(self._folder, parameters, tensor_layout, shared_tensors, n_nodes_using_common)
+            write_mean(self._folder, parameters, tensor_layout, shared_tensors, n_nodes_using_common, self._unlisted())
         del shared_tensors  # They may be large, and so may the gathered rows.
 
         # Holes count, because some file systems and most copies fill them.
@@ -127,6 +131,13 @@ class ModelSaver:
             write_padded_rows(self._folder / NODES_FILE, rows, p.topology.position, self._slot)
         else:
             write_rows(self._folder / NODES_FILE, rows, p.topology.position)
+
+    def _unlisted(self) -> UnlistedState | None:
+        problem: Any = smooth_part(self._prepared.problem)
+        if not hasattr(problem, "unlisted_buffers"):
+            return None
+        changed = problem.node_states.changed_in_model() if problem.node_states else []
+        return UnlistedState.of(problem.module, problem.unlisted_buffers(), changed)
 
     def _wants_node_models(self) -> bool:
         """Return whether the model of each node is worth saving.

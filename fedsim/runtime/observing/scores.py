@@ -19,14 +19,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.problem import Predictions
+from fedsim.api.problem import Predictions, smooth_part
 from fedsim.columns import SCORED, column_of, score_in
 from fedsim.components import registry
 from fedsim.data.table import IGNORED
 from fedsim.engine.row_blocks import each_model
 from fedsim.errors import InputError, did_you_mean
 from fedsim.parallel.transport import as_bytes
-from fedsim.problems.held_out import TRAINING, accuracy_of, hits_of, loss_of, records_of
+from fedsim.problems.held_out import TRAINING, HeldOut, accuracy_of, hits_of, loss_of, records_of
 from fedsim.runtime.observing.custom_scores import CustomScore
 from fedsim.runtime.observing.model_metrics import ModelMetric, is_model_metric
 from fedsim.scenario.provided_objects import SCRIPT_FUNCTION_PREFIX
@@ -113,6 +113,8 @@ class Scores:
             for name, (needed_kind, function) in BUILT_IN.items()
             if not needed_kind or needed_kind in available_kinds
         }
+        smooth = smooth_part(problem)
+        self._outputs = smooth.described_outputs() if isinstance(smooth, HeldOut) else None
         self.directions = score_directions({"scores": custom})
         self._notes_on_guesses: list[str] = []  # on custom scores that do not say whether higher is better
         # An entry without a function only declares the direction of a metric of the problem or the algorithm.
@@ -387,7 +389,12 @@ class Scores:
                 f"{score_name} is a mean over the columns of the labels, each scored on its own. If they are the "
                 "positions of a sequence, flatten the outputs and the labels in the function `step`"
             )
-        if not _has_diverged(p):
+        compares_numbers = score_name in BUILT_IN and BUILT_IN[score_name][0] == "numbers"
+        has_overflowed = False
+        if compares_numbers and self._outputs and self._outputs.inverse_link and p.outputs is not None:
+            numbers = self._outputs.predicted_numbers(p.outputs)
+            p, has_overflowed = p._replace(outputs=numbers), bool(numbers.isinf().any())
+        if not (has_overflowed or _has_diverged(p)):
             return self._functions[score_name](p)
         if score_name in SCORES_FROM_0_TO_1:
             return 0.0
