@@ -170,7 +170,8 @@ def on_table(kind):
     table = {"data": FILES, "partition": {"kind": "iid", "held_out": 0.3}}
     network = case["problem"] if case["problem"]["kind"] == "module" else {"kind": "module", "hidden": [4]}
     linear = {"kind": "logistic", "l2": 0.1}
-    sections = {key: case[key] for key in case.keys() - {"problem", "checkpoint", "start", "record"}}
+    # The reference averages over all nodes, whereas a run leaves out Byzantine ones.
+    sections = {key: case[key] for key in case.keys() - {"problem", "checkpoint", "start", "record", "adversary"}}
     # The golden client function computes with vectors.
     for problem in (linear,) if kind == "own_client" else (network, linear):
         with suppress(fedsim.InputError):
