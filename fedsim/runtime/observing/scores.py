@@ -114,7 +114,8 @@ class Scores:
             if not needed_kind or needed_kind in available_kinds
         }
         smooth = smooth_part(problem)
-        self._outputs = smooth.described_outputs() if isinstance(smooth, HeldOut) else None
+        has_numbers = "numbers" in available_kinds
+        self._outputs = smooth.described_outputs() if has_numbers and isinstance(smooth, HeldOut) else None
         self.directions = score_directions({"scores": custom})
         self._notes_on_guesses: list[str] = []  # on custom scores that do not say whether higher is better
         # An entry without a function only declares the direction of a metric of the problem or the algorithm.
