@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fedsim.errors import InputError, printable
+from fedsim.errors import InputError, few, printable
 from fedsim.files import writing
 
 if TYPE_CHECKING:
@@ -62,17 +62,24 @@ def export(
     """
     import torch
 
+    from fedsim.results.models import read_model, read_unlisted
     from fedsim.results.predictions import notes_on_choice
     from fedsim.results.result import load_run
 
     run = load_run(folder)
     which = _which_model(run, node, best)
-    with _warnings_as_notes():
-        model = run.model("mean" if which is None else which)
+    # The notes on this instance do not concern the file, which lacks all state outside of the `state_dict`.
+    model, _ = read_model(run.complete_folder, "mean" if which is None else which, trained_in=run.folder)
     for note in notes_on_choice(run, which):
         _note(note)
     if isinstance(model, torch.nn.Module):
         tensors = model.state_dict()
+        unlisted = read_unlisted(run.complete_folder)
+        if names := [*unlisted.trained, *unlisted.constants]:
+            _note(
+                f"the state_dict does not list {few(names)}. If these are random or trained, a new instance may have"
+                " other outputs than the run's model. In that case, train it with persistent buffers"
+            )
     else:
         tensors = {"x": torch.from_numpy(model)}
     with writing(file), file.open("wb") as opened:
@@ -93,7 +100,7 @@ def export(
 
 def _export_preparation(run: Result, file: Path) -> None:
     from fedsim.results.folder import PREPARATION
-    from fedsim.results.predictions import fitted_in, may_predict
+    from fedsim.results.predictions import fitted_in, may_predict, with_inverse_link
 
     # That of an earlier export would not belong to the new model.
     with writing(file):
@@ -108,8 +115,9 @@ def _export_preparation(run: Result, file: Path) -> None:
     if fitted.uncovered:
         _note(f"{run.folder / PREPARATION} is left out, because epsilon does not cover {'; '.join(fitted.uncovered)}")
         return
+    outputs, _ = with_inverse_link(fitted.outputs, run)
     with writing(file):
-        fitted.write(file)
+        fitted._replace(outputs=outputs).write(file)
     print(f"preparation of the inputs: {file}")
 
 
@@ -134,7 +142,7 @@ def _warnings_as_notes() -> Iterator[None]:
         warnings.simplefilter("always", UserWarning)
         yield
     for note in dict.fromkeys(str(warning.message) for warning in caught):
-        _note(note.removeprefix("predict: ").removeprefix("model: "))
+        _note(note.removeprefix("predict: "))
 
 
 def _note(text: str) -> None:

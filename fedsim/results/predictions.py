@@ -59,7 +59,7 @@ class Predictor:
         if outputs.input_shape is None and module is not None:
             raise InputError("predict: the run has trained a linear problem, and no network. Remove module")
 
-        self._outputs, notes_on_link = _with_inverse_link(outputs, run)
+        self._outputs, notes_on_link = with_inverse_link(outputs, run)
         create = partial(_untrained_network, run, outputs)
         self._model: Any
         self._model, notes = read_model(run.complete_folder, choice, run.folder, module, create)
@@ -188,7 +188,7 @@ def notes_on_choice(run: Result, which: Which | None) -> list[str]:
     return notes
 
 
-def _with_inverse_link(outputs: Outputs, run: Result) -> tuple[Outputs, list[str]]:
+def with_inverse_link(outputs: Outputs, run: Result) -> tuple[Outputs, list[str]]:
     """Complete the outputs of a folder of version 0.10.0 from its scenario, or return a note if that lacks the loss."""
     if outputs.inverse_link is not None or outputs.classes is not None or outputs.has_squared_loss:
         return outputs, []

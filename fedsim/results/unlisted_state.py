@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 import torch
+from torch.nn.utils.prune import BasePruningMethod
+from torch.nn.utils.spectral_norm import SpectralNorm
+from torch.nn.utils.weight_norm import WeightNorm
 
 from fedsim.errors import few
 from fedsim.system.attributes import Attributes, name_of
@@ -35,9 +38,15 @@ class UnlistedState:
 
     @classmethod
     def of(cls, module: torch.nn.Module, buffers: Sequence[Mapping[str, Any]], changed: Sequence[str]) -> UnlistedState:
-        varying = {*changed, *(f"model.{entry['name']}" for entry in buffers)}
+        derived = set(_derived_attributes(module))
+        varying = {*changed, *derived, *(f"model.{entry['name']}" for entry in buffers)}
         constants = {name: value for name, value in _fingerprints(module).items() if name not in varying}
-        return cls(buffers, changed, constants)
+        return cls(buffers, [name for name in changed if name not in derived], constants)
+
+    @property
+    def trained(self) -> list[str]:
+        """The names of the attributes and buffers that training has changed."""
+        return [*self.changed, *(f"model.{entry['name']}" for entry in self.buffers)]
 
     def notes_on(self, module: torch.nn.Module) -> list[str]:
         """Return a note if a new instance has other constants than the trained module."""
@@ -53,6 +62,19 @@ class UnlistedState:
             f"this network has other values of {few(different)} than the trained one, so its scores may differ from"
             " the run's. Create it with the same random numbers, or train it with persistent buffers for these values"
         ]
+
+
+def _derived_attributes(module: torch.nn.Module) -> Iterator[str]:
+    """Yield the names of the attributes that torch and transformers set themselves when the module is called."""
+    for path, owner in Attributes({"model": module}, largest_array=0).objects.items():
+        if isinstance(owner, torch.nn.Module):
+            for hook in owner._forward_pre_hooks.values():
+                if isinstance(hook, WeightNorm | SpectralNorm):
+                    yield name_of((path, hook.name))
+                elif isinstance(hook, BasePruningMethod):
+                    yield name_of((path, hook._tensor_name))
+        elif any(base.__module__ == "transformers.configuration_utils" for base in type(owner).__mro__):
+            yield name_of((path, "problem_type"))  # It follows from the labels, and only selects the loss.
 
 
 def _fingerprints(module: torch.nn.Module) -> dict[str, list[float]]:

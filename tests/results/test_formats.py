@@ -125,7 +125,8 @@ def test_a_run_of_an_earlier_version_predicts_without_its_training_data(version,
     """Raw rows with categories and a missing cell get the probabilities that this version gave them."""
     result = fedsim.load(shutil.copytree(FORMATS / version / "fitted" / name, tmp_path / name))
     expected = json.loads((FORMATS / version / "predictions.json").read_text())[name]
-    probabilities = result.predict_proba(FORMATS / version / "data" / "3.csv")
+    with pytest.warns(UserWarning, match="filled as in training: 'x' in 1 of 8 rows"):
+        probabilities = result.predict_proba(FORMATS / version / "data" / "3.csv")
     pd.testing.assert_frame_equal(probabilities, pd.DataFrame(expected))
 
 

@@ -9,9 +9,11 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+import torch.nn.utils.prune
+from sklearn.metrics import log_loss
 from support.launching import cli, launch
 from support.sites import PRIVATE, RANGES, patients, save, scenario, trained
-from support.unlisted_networks import Annealed
+from support.unlisted_networks import Annealed, Projected
 
 import fedsim
 from fedsim.algorithms.personalised import Ditto
@@ -194,7 +196,7 @@ def test_scores_of_models_that_are_not_stored_get_a_warning(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_folder_of_0_10_gets_the_inverse_link_of_its_scenario():
+def test_a_folder_of_0_10_gets_the_inverse_link_of_its_scenario(tmp_path):
     """The loss of a script is unknown, so its outputs stay raw, with a warning."""
 
     def as_earlier(result):
@@ -206,8 +208,49 @@ def test_a_folder_of_0_10_gets_the_inverse_link_of_its_scenario():
     named = trained("module", target="max", problem={"loss": "poisson_nll_loss"})
     right = named.predict(NEW)
     np.testing.assert_array_equal(as_earlier(named).predict(NEW), right)
+    cli("export", named.folder, "model.pt", cwd=tmp_path)
+    assert json.loads(Path("model.pt.preparation.json").read_text())["outputs"]["inverse_link"] == "exp"
     problem = fedsim.Network("softmax", (NUMBERS / 100, NEW.cost / 1e4), loss=torch.nn.PoissonNLLLoss())
     of_script = fedsim.run(scenario() | {"problem": problem})
     right = of_script.predict(NUMBERS / 100)
     with pytest.warns(UserWarning, match="raw outputs"):
         np.testing.assert_allclose(as_earlier(of_script).predict(NUMBERS / 100), np.log(right))
+
+
+def trained_network(module, X=NUMBERS / 100):
+    problem = fedsim.Network(module, (X, NEW.ill))
+    return fedsim.run(**FEDERATED, problem=problem, algorithm={"kind": "fedavg", **LOCAL})
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*weight_norm. is deprecated")
+def test_weights_that_torch_computes_in_each_call_get_no_warning():
+    """Its hooks keep them in attributes, which a new instance computes from the `state_dict`."""
+
+    def create():
+        first, second, third = (torch.nn.Linear(2, 2) for _ in range(3))
+        torch.nn.utils.prune.l1_unstructured(third, "weight", 1)
+        return torch.nn.Sequential(torch.nn.utils.weight_norm(first), torch.nn.utils.spectral_norm(second), third)
+
+    result = trained_network(create())
+    assert log_loss(NEW.ill, result.predict_proba(NUMBERS / 100, module=create())) == pytest.approx(result.last("loss"))
+
+
+@pytest.mark.slow
+def test_a_classifier_of_transformers_gets_no_warning():
+    """It notes the type of its labels in its configuration, which does not affect its outputs."""
+    transformers = pytest.importorskip("transformers")
+    sizes = {"hidden_size": 4, "intermediate_size": 4, "num_hidden_layers": 1, "num_attention_heads": 1}
+    create = lambda: transformers.BertForSequenceClassification(transformers.BertConfig(vocab_size=9, **sizes))
+    result = trained_network(create(), torch.arange(60).reshape(30, 2) % 9)
+    copy = fedsim.load(shutil.copytree(result.folder, "copy"))
+    torch.testing.assert_close(copy.model().state_dict(), result.model().state_dict())
+
+
+@pytest.mark.slow
+def test_export_names_the_state_that_its_file_lacks(tmp_path):
+    """This is a random constant, or a trained value. A plain network gets no note."""
+    modules = {"waves": Projected(2), "scale": Annealed(2, form="buffer"), "": torch.nn.Linear(2, 2)}
+    for name, module in modules.items():
+        notes = cli("export", trained_network(module).folder, "model.pt", cwd=tmp_path).stderr
+        assert f"does not list model.{name}." in notes if name else not notes
