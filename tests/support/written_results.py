@@ -16,8 +16,10 @@ def run(folder, variant, seed, losses, bytes_each=10, status="finished", metric=
     """Leave a run of `len(losses)` observations, `bytes_each` bytes between two. `others` are constant metrics."""
     files, recorder = RunFolder.create(folder), Recorder(folder)
     rounds_each = facts.pop("rounds_each", 1)
+    seconds_each = facts.pop("seconds_each", None)  # on a cluster
     for k, loss in enumerate(losses):
         costs = dict.fromkeys(COSTS, 0) | {"bytes": k * bytes_each, "gradients": k * rounds_each}
+        costs |= {"cluster_seconds": float(k * seconds_each)} if seconds_each else {}
         recorder.append(
             {"round": k * rounds_each, metric: float(loss), **dict(others), **costs, "wall_seconds": 0.5 * k}
         )

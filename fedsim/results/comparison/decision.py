@@ -14,6 +14,7 @@ from fedsim.columns import CLOCKS, column_of
 from fedsim.results.comparison.choices import has_spent, stated_question
 from fedsim.results.comparison.copies import copies_among
 from fedsim.results.comparison.curves import (
+    ALONE,
     Quartiles,
     broke_off,
     default_goal,
@@ -136,7 +137,16 @@ def _level_of_costs(standings: Standings, goal: float | None, is_stated: bool) -
     # A clock measures a run's progress, and not its use of resources.
     if len(spenders) < 2 or question.cost in CLOCKS or not any(has_spent(run, question.cost) for run in runs):
         return None
-    return default_goal(runs, question.metric) if goal is None else goal
+    return _common_level(runs, question.metric) if goal is None else goal
+
+
+def _common_level(runs: list[Result], metric: str) -> float | None:
+    """Return a level that these runs reach, or None.
+
+    Training alone is still judged at it, but does not set it. It often stalls near the start, where all are equal.
+    """
+    together = [run for run in runs if run.facts.get("algorithm") != ALONE]
+    return default_goal(together if len({run.variant for run in together}) > 1 else runs, metric)
 
 
 def _price(standings: Standings) -> Price | None:
@@ -169,7 +179,13 @@ def _shared_level(standings: Standings) -> float | None:
     runs = [run for each in undecided for run in each.runs if not broke_off(run)]
     if not runs or question.highest != is_maximised(runs, question.metric):
         return None
-    level = default_goal(runs, question.metric)
+    # If `stop` has ended runs at an easier target, the others have not even reached that one.
+    goals = filter(None, (run.ending.goal for run in runs))
+    targets = [float(target) for metric, _, target in goals if metric == question.metric]
+    if targets and not rivals.leaders:
+        level = min(targets) if question.highest else max(targets)
+    else:
+        level = _common_level(runs, question.metric)
     if level is None or question.target is None:
         return level
     is_easier = level < question.target if question.highest else level > question.target

@@ -143,3 +143,21 @@ def test_variants_are_ranked_by_the_medians_that_the_table_shows(tmp_path):
     """The geometric mean of 1 and 100 is below that of 20 and 30, but their median is not."""
     runs = [("wide", 0, [900, 1]), ("wide", 1, [900, 100]), ("narrow", 0, [900, 20]), ("narrow", 1, [900, 30])]
     assert list(fedsim.answer(study(tmp_path, runs)).views[0].lines) == ["narrow", "wide"]
+
+
+def test_training_alone_does_not_set_the_level_on_a_cluster(tmp_path):
+    """It stalls near the start, where the other order holds. The sentence says that it misses the level."""
+    curves = {"alone": [9, 8, 8, 8, 8], "steady": [9, 8.5, 0.1, 0.1, 0.1], "hasty": [9, 5, 5, 0.05, 0.05]}
+    options = {name: {"seconds_each": 1, "algorithm": "local_only" if name == "alone" else "dgd"} for name in curves}
+    result = study(tmp_path, [(name, seed, curves[name], options[name]) for name in curves for seed in range(3)])
+    (sentence,) = fedsim.answer(result).sentences
+    assert "In cluster_seconds to loss <= 0.1: steady is best (2), followed by hasty (3)" in sentence
+    assert "alone did not reach it" in sentence
+
+
+def test_the_command_asks_at_the_easier_target_that_has_ended_the_runs(tmp_path):
+    """A variant that has stalled far from it does not make the level trivial."""
+    variants = {**STUDY["variants"], "stalled": {"algorithm.eta": 1e-3}}
+    scenario = STUDY | {"variants": variants, "question": TO_LEVEL | {"to": "distance=1e-9"}}
+    result = fedsim.run(scenario, overrides=["stop.distance=0.02"], folder=tmp_path)
+    assert fedsim.answer(result).caveats[-1].endswith(" --to distance=0.02 --columns gradients")
