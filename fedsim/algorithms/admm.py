@@ -217,6 +217,7 @@ class LTADMM(GradientMethod):
     kind: ClassVar[str] = "lt_admm"
     goals: ClassVar[tuple[str, ...]] = ("minimum",)
     traits: ClassVar[Traits | None] = Traits("dim", exact=True, assumes="smooth")
+    other_messages: ClassVar[str] = "It sends its model to all neighbours, and the paper a variable for each edge"
     paper: ClassVar[str] = "Ren, Bastianello, Johansson & Parisini, IEEE Trans. Autom. Control 2026"
     needs: ClassVar[tuple[str, ...]] = ("edges", "laplacian")
 

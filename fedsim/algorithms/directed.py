@@ -170,6 +170,7 @@ class AB(GradientMethod):
 
     kind: ClassVar[str] = "ab"
     traits: ClassVar[Traits | None] = Traits("2 dim", exact=True, graph="one way, too")
+    other_messages: ClassVar[str] = "It sends its model after the step, and the paper before it"
     paper: ClassVar[str] = "Xin & Khan, IEEE Control Systems Letters 2018"
     needs: ClassVar[tuple[str, ...]] = ("edges", "row", "column")
 

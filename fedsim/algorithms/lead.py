@@ -168,7 +168,7 @@ class LEAD(GradientMethod):
         tentative_minus_reference = s.x - self.step * (g + s.d) - s.h
         packet = compressed(self.compress, tentative_minus_reference, rng, "lead", self._sizes)
         del tentative_minus_reference  # before the exchange needs memory
-        mixed = await Mix(packet)
+        mixed = await Mix(packet, increments=True)
         # The decoded tentative model is `h + packet`, and its mean over the neighbourhood is `hw + mixed`.
         disagreement = s.h - s.hw + packet.dense - mixed
         d = s.d + gamma / (2 * self.step) * disagreement

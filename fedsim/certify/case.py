@@ -355,6 +355,8 @@ def read(p: Prepared, changing: bool = False) -> Case:
         raise Unsupported(f"certify: algorithm.{steps} changes during the run. Give one number")
     if p.setting.adversary is not None:
         raise Unsupported("certify: Byzantine nodes do not follow the method. Remove adversary")
+    if p.scenario.imperfect_channel:
+        raise Unsupported("certify: certificates assume that all messages arrive unchanged. Remove channel")
     if p.problem.weak_convexity:
         raise Unsupported("certify: problem.composite is not convex. Certificates need a convex term")
     if changing and p.setting.mixing is None:

@@ -1,4 +1,4 @@
-"""Builds the features that a scenario asks for: guard, adversary, clock, deadline, throttle and traffic."""
+"""Builds the features that a scenario asks for: guard, adversary, channel, clock, deadline, throttle and traffic."""
 
 from __future__ import annotations
 
@@ -35,6 +35,10 @@ def features_of(p: Prepared) -> Iterator[Feature]:
         from fedsim.engine.features.adversary import Adversary
 
         yield Adversary(attack, p.scenario.base, p.scenario.seed)
+    if channel := p.scenario.imperfect_channel:
+        from fedsim.engine.features.channel import ImperfectChannel
+
+        yield ImperfectChannel(channel, p.scenario.seed)
     if p.platform is not None:
         yield from _features_of_cluster(p, p.platform)
     throttle = slowdown_of(p.scenario, p.layout)

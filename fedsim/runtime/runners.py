@@ -233,8 +233,9 @@ def _poisson_gossip(p: Prepared, x0: torch.Tensor) -> Runner:
     """Return the runner of gossip on Poisson clocks. Its `player` is the implementation that runs the events."""
     from fedsim.engine.events.run import Events
 
-    player = p.scenario.engine.get("player", "auto")
-    return _gossip_runner(Events, p, x0, stop=p.scenario.stop, player=player, node_rates=node_rates_of(p))
+    channel = p.scenario.imperfect_channel
+    options = {"player": p.scenario.engine.get("player", "auto"), "noise": channel.noise if channel else 0.0}
+    return _gossip_runner(Events, p, x0, stop=p.scenario.stop, node_rates=node_rates_of(p), **options)
 
 
 def node_rates_of(p: Prepared) -> NDArray[np.float64] | None:

@@ -29,6 +29,7 @@ from fedsim.errors import InputError, Unsupported
 from fedsim.system.authors import is_of_fedsim
 
 if TYPE_CHECKING:
+    from fedsim.api.channel import Channel
     from fedsim.api.problem import Problem
     from fedsim.cluster.sections import Cluster
     from fedsim.scenario.provided_objects import ProvidedObjects
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
     from fedsim.topology.topology import Topology
 
 # Sections of a scenario that describe parts of a method. An app has its own.
-NOT_FOR_APPS = ("adversary", "keep", "mixing", "privacy")
+NOT_FOR_APPS = ("adversary", "channel", "keep", "mixing", "privacy")
 NO_NEIGHBOURS = "communicates with a server or with all nodes, not with neighbours"
 COUNTS_OF_ROUNDS = (("schedule", "horizon"), ("record", "every"), ("checkpoint", "every"), ("stop", "round"))
 
@@ -135,7 +136,8 @@ def needs_server(cls: type[Algorithm], options: Mapping[str, Any]) -> bool:
     if issubclass(cls, SyncAlgorithm) and cls.cohort is not SyncAlgorithm.cohort:
         return True
     # Every built-in method that uses neighbours declares `traits`, unless an option decides. A custom one need not.
-    return is_of_fedsim(cls) and cls.traits is None and options.get("bias_sync") != "gossip"
+    chooses_neighbours = options.get("bias_sync") == "gossip" or options.get("graph") is True
+    return is_of_fedsim(cls) and cls.traits is None and not chooses_neighbours
 
 
 def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem, algorithm: Algorithm) -> None:
@@ -162,6 +164,9 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
         with errors_point_to("cluster"):
             _refuse_faults(sections["cluster"], topology, algorithm, problem.has_gradient)
             _refuse_network(sections["cluster"], algorithm)
+    if channel := scenario.imperfect_channel:
+        with errors_point_to("channel"):
+            _refuse_channel(channel, scenario, topology, algorithm)
     if "adversary" in sections:
         with errors_point_to("adversary"):
             if not isinstance(algorithm, SyncAlgorithm | ServerAlgorithm):
@@ -243,16 +248,45 @@ def _refuse_faults(cluster: Cluster, topology: Topology, algorithm: Algorithm, h
             " and deadline. Clients may be absent (offline, churn)"
         )
     if not algorithm.tolerates_faults:
+        has_neighbours = not needs_server(type(algorithm), vars(algorithm))
+        on_drops = ". To lose messages without the method's knowledge, use channel.drop" * has_neighbours
         raise InputError(
             f"cluster: {algorithm.called} does not support failures. Remove loss, offline and churn, or choose a method"
             " for time-varying graphs (`fedsim list algorithm`). Custom methods declare this by `traits: ClassVar = "
-            "Traits(..., changing=True)`"
+            f"Traits(..., changing=True)`{on_drops if cluster.loss else ''}"
         )
     if isinstance(algorithm, SyncAlgorithm) and algorithm.routes_anywhere and not algorithm.plays_in_cohorts:
         raise InputError(
             f"cluster: {algorithm.called} sets routes_anywhere, but the messages of Route cannot fail. Remove loss,"
             " offline and churn, or write a MailboxAlgorithm, whose messages may get lost"
         )
+
+
+def _refuse_channel(channel: Channel, scenario: Scenario, topology: Topology, algorithm: Algorithm) -> None:
+    """Reject an imperfect channel in a run that would ignore some of its faults."""
+    method = algorithm.called
+    has_rounds = isinstance(algorithm, SyncAlgorithm)
+    if topology.is_server or (has_rounds and needs_server(type(algorithm), vars(algorithm))):
+        raise InputError(
+            f"channel: it acts on messages between neighbours, and {method} sends none in this run. Remove the"
+            " section, or use a method on a graph"
+        )
+    if scenario.engine["device"] != "cpu":
+        raise InputError("channel: it is only simulated on the CPU. Remove the section, or set engine.device: cpu")
+    if has_rounds:
+        return
+    if channel.withholds:
+        raise InputError(
+            f"channel.{'delay' if channel.delays.max else 'drop'}: {method} is asynchronous, and has no rounds in which"
+            " a message could be missing. Use cluster.loss for losses, and cluster.links.latency for delays"
+        )
+    if isinstance(algorithm, MailboxAlgorithm):
+        raise InputError(f"channel.noise: {method} has mailboxes, whose messages get no noise. Remove the section")
+    if (kind := scenario.schedule["kind"]) != "poisson":
+        clocks = "the section cluster" if kind == "cluster" else "schedule.kind: live"
+        raise InputError(f"channel.noise: {method} only gets noise on Poisson clocks. Remove channel, or {clocks}")
+    if (player := scenario.engine.get("player", "auto")) not in ("auto", "plain"):
+        raise InputError(f"channel.noise: engine.player: {player} adds no noise. Use the player plain or auto")
 
 
 def _refuse_network(cluster: Cluster, algorithm: Algorithm) -> None:

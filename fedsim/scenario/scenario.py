@@ -29,10 +29,11 @@ from fedsim.topology.search_path import find
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import Algorithm
+    from fedsim.api.channel import Channel
 
 SECTIONS = (
     *("topology", "rates", "mixing", "problem", "start", "algorithm", "schedule", "privacy", "cluster", "stop"),
-    *("record", "adversary", "keep", "checkpoint", "engine"),
+    *("record", "adversary", "channel", "keep", "checkpoint", "engine"),
     *(entry.name for entry in FEATURES if entry.section),
 )
 NOT_IN_DIGEST = ("name", "claim", "record", "keep", "checkpoint", "engine")
@@ -203,6 +204,12 @@ class Scenario:
         cluster = self.components.get("cluster")
         may_fail = cluster is not None and cluster.may_fail
         return may_fail or "cluster_seconds" in (self.stop or {}) or self.schedule.get("kind") == "cluster"
+
+    @property
+    def imperfect_channel(self) -> Channel | None:
+        """The section `channel`, or None if it has no faults."""
+        channel = self.components.get("channel")
+        return None if channel is None or channel.is_perfect else channel
 
     def identity(self) -> dict[str, Any]:
         """Return the entries of `run.json` that distinguish this run from the others of its study."""

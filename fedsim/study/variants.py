@@ -22,6 +22,7 @@ from fedsim.runtime.advice.advisor import findings_at_start
 from fedsim.runtime.advice.methods import has_advised_nu
 from fedsim.runtime.advice.tables import notes_on_weights
 from fedsim.runtime.build import prepare
+from fedsim.runtime.channel_notes import notes_on_channel
 from fedsim.runtime.node_data import notes_on_holding
 from fedsim.runtime.node_numbers import notes_on_numbers
 from fedsim.runtime.observing.scores import Scores
@@ -209,6 +210,7 @@ def notes(prepared: Prepared) -> list[str]:
         *notes_on_pairs(prepared),
         *notes_on_numbers(prepared),
         *prepared.algorithm.notes(prepared.setting),
+        *notes_on_channel(prepared),
         *pacing_notes(prepared),
         *_warning_on_restart_phase(prepared),
         *_warning_on_changing_graph(prepared),

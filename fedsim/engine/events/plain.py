@@ -7,6 +7,7 @@ one row).
 
 from __future__ import annotations
 
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
@@ -15,6 +16,7 @@ from numpy.typing import NDArray
 
 from fedsim.engine.events.clocks import NO_PEER, REMOTE
 from fedsim.engine.events.flow import Flow
+from fedsim.engine.streams import Streams
 from fedsim.errors import RunError
 
 if TYPE_CHECKING:
@@ -428,6 +430,44 @@ class FunctionRules:
         values = [new[name][0].numpy().copy() for name in self._algorithm.variables]
         for index, value in enumerate(values):
             v[index] = value
+
+
+@dataclass(frozen=True)
+class NoisyRules:
+    """Other rules, with Gaussian noise on every received message.
+
+    The noise depends on the edge, the receiver and the time, which identify a message on every rank.
+
+    Attributes:
+        nodes: the node number of each row.
+    """
+
+    exact: Rules
+    deviation: float
+    seed: int
+    nodes: Ints
+    row: int = 0
+    t: float = 0.0
+
+    def of_event(self, row: int, t: float, n_earlier_gradients: int) -> Rules:
+        return replace(self, exact=self.exact.of_event(row, t, n_earlier_gradients), row=row, t=t)
+
+    def flow(self, v: Reals, elapsed: float) -> None:
+        self.exact.flow(v, elapsed)
+
+    def point(self, v: Reals) -> Reals:
+        return self.exact.point(v)
+
+    def apply_gradient(self, v: Reals, g: Reals, row: int, t: float, n_earlier_gradients: int) -> Reals:
+        return self.exact.apply_gradient(v, g, row, t, n_earlier_gradients)
+
+    def message(self, v: Reals, row: int) -> Reals:
+        return self.exact.message(v, row)
+
+    def gossip(self, v: Reals, own: Reals, other: Reals, edge: int) -> None:
+        streams = Streams(int(self.seed) ^ int(np.float64(self.t).view(np.uint64)))
+        (noise,) = streams.normal("channel noise", self.nodes[[self.row]], edge, len(other))
+        self.exact.gossip(v, own, (other + self.deviation * noise).astype(other.dtype), edge)
 
 
 def refuse_wrong_variables(

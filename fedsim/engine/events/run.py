@@ -64,7 +64,7 @@ class Events(Runner):
 
         kernel  runs a table in compiled code, which calls the problem's compiled gradient
         waves   does the same, but nodes wait for their gradients, which are computed in batches
-        plain   runs one event at a time in Python. It is the reference, and the only one that runs functions.
+        plain   runs one event at a time in Python. It is the reference. It alone runs functions, and adds noise.
 
     `auto` takes the first of these that supports the run. Nothing is timed, so the choice is the same everywhere. But
     the first run on a machine then starts with `plain` instead of waiting for the compiler (see `plain_first.py`).
@@ -82,6 +82,7 @@ class Events(Runner):
         gradient_weights: float64 `[n]`, the factor of each node's `gradient_jump`; default 1.
         slowdown: the factor by which the flow of a table and the `rates` are slower than stated.
         schedule_follows_time: whether the time selects the step size of a table, instead of a node's gradients.
+        noise: the standard deviation of the noise on each received number.
 
     Attributes:
         reached_limit: the count whose bound ended the run. No further events are run.
@@ -107,6 +108,7 @@ class Events(Runner):
         gradient_weights: Reals | None = None,
         slowdown: float = 1.0,
         schedule_follows_time: bool = False,
+        noise: float = 0.0,
     ) -> None:
         self.counts = Counts()
         self.limits = Limits(stop or {}, layout)
@@ -117,6 +119,7 @@ class Events(Runner):
         self._seed = seed
         self._sampling = sampling
         self._output = output
+        self._noise = noise
         self._node_rates = node_rates
         self._schedule_follows_time = schedule_follows_time
         self._rates = np.asarray(rates, dtype=np.float64) / slowdown
@@ -156,6 +159,8 @@ class Events(Runner):
         if self._table is None:
             if wanted not in ("auto", "plain"):
                 raise InputError(f"engine.player: {wanted} only supports tables of coefficients (Dynamics). Use plain")
+            return "plain"
+        if self._noise:
             return "plain"
         if wanted == "auto":
             return "waves" if self._compiled is None else "kernel"
@@ -288,6 +293,8 @@ class Events(Runner):
                 self._row_weights,
                 self._schedule_follows_time,
             )
+        if self._noise:
+            rules = plain.NoisyRules(rules, self._noise, self._seed, self._layout.nodes)
         return rules, self._gradients, self.state
 
     def _waves(self) -> Waves:

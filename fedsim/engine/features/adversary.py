@@ -73,6 +73,7 @@ class Adversary(Feature):
 
     def join(self, run: Run) -> None:
         self._network = run.network
+        self._has_channel = run.features.get("channel") is not None
         self._is_byzantine = self._attack.bad(run.layout.n)
         self._sends_running_statistics = run.problem.buffers > run.problem.local_buffers
         self._custom_algorithm_name = None if registry.comes_with_fedsim(run.algorithm) else run.algorithm.called
@@ -145,7 +146,14 @@ class Adversary(Feature):
         true_rows = [rows_for_receivers(request) for request in requests]
         if isinstance(first, ToServer) and self._look_like_models(true_rows[0]):
             self._has_forged_whole_models = True
-        if "receiver" in self._keywords and isinstance(first, Mix | Gather):
+        has_copies = first.copies is not None
+        forges_for_each_receiver = "receiver" in self._keywords
+        if self._has_channel and isinstance(first, Mix | Gather) and (forges_for_each_receiver or has_copies):
+            attack = "for each receiver" if forges_for_each_receiver else "whole copies in place of their changes"
+            raise Unsupported(
+                f"channel: the adversary forges {attack}, which needs a perfect channel. Remove channel or adversary"
+            )
+        if forges_for_each_receiver and isinstance(first, Mix | Gather):
             # The network sends one row to all neighbours. So it sends the true rows, and its answers are corrected.
             return self._corrected_for_each_receiver(first, torch.cat(true_rows), answers=pass_on(requests))
 

@@ -68,6 +68,8 @@ FEATURES = (
     ),
     # Byzantine nodes change what they send, so everything that follows must see the changed messages.
     Entry("adversary", "fedsim.engine.features.adversary:Adversary"),
+    # The channel carries forged messages, too. Running statistics join later, since noise could make them negative.
+    Entry("channel", "fedsim.engine.features.channel:ImperfectChannel"),
     # Buffers are averaged like the last exchange of a round, so they must see that exchange as it is sent. The messages
     # that carry them are timed, but they are not subject to the deadline again.
     Entry(

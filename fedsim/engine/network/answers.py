@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
@@ -38,6 +38,7 @@ from fedsim.engine.network.request_rows import (
     served,
 )
 from fedsim.engine.network.routes import Routes, neighbouring_ranks, refuse_missing_edges, rows_at
+from fedsim.engine.network.row_addresses import addresses_of
 from fedsim.engine.network.wire import Wire, total_of_uploads
 from fedsim.engine.sums import bytes_of_sum, intervals, sum_columns, weighted
 from fedsim.engine.sums import total as global_sum
@@ -61,6 +62,18 @@ _WITH_SERVER_FUNCTION = (Serve, Collect)
 def same_size(width: int) -> NDArray[np.int64]:
     """Return the array `[width]`, for messages that all have `width` bytes. It is read-only."""
     return np.array([width])
+
+
+@dataclass(frozen=True, eq=False)
+class Unmixed(Mix):
+    """The messages of a `Mix` or `Gather`, for a feature that combines them itself. They are counted as usual.
+
+    Each block gets the same read-only tensor, with the decoded message of each column of the request's plan.
+    """
+
+    @classmethod
+    def of(cls, request: Mix | Gather) -> Unmixed:
+        return cls(request.v, request.matrix or _MATRIX_OF_GATHER, request.copies, request.name, request.rows)
 
 
 class LocalNetwork:
@@ -158,7 +171,10 @@ class LocalNetwork:
                     "compressed differences need the same neighbours in every round, because a node that misses a round"
                     " has outdated copies of its neighbours. Use a fixed mixing matrix, and let all nodes participate"
                 )
-            return self._mix(requests, self._plans.of(first.matrix, first.rows))
+            plan = self._plans.of(first.matrix, first.rows)
+            if isinstance(first, Unmixed):
+                return self._unmixed(requests, plan)
+            return self._mix(requests, plan)
         if isinstance(first, Sum | Mean):
             return self._sum(requests, self._n_late_among(requested_nodes))
         if isinstance(first, Gather):
@@ -212,6 +228,18 @@ class LocalNetwork:
 
     def _gather(self, requests: list[Any], plan: Plan) -> list[Gathered]:
         """Return the rows of each node's neighbours, by block, and count the messages."""
+        with self._exchanged_rows(requests, plan) as rows_of:
+            return self._neighbours(plan, rows_of)
+
+    def _unmixed(self, requests: list[Any], plan: Plan) -> list[torch.Tensor]:
+        with self._exchanged_rows([replace(request, copies=None) for request in requests], plan) as rows_of:
+            if len(requests) == 1 and self._layout.size == 1:  # The rows are in one tensor already.
+                return [dense(requests[0].v).detach().contiguous()]
+            return [rows_of(slice(None))] * len(requests)
+
+    @contextmanager
+    def _exchanged_rows(self, requests: list[Any], plan: Plan) -> Iterator[Callable[[Any], torch.Tensor]]:
+        """Send and count the messages. Within the context, a function copies those of some columns of the plan."""
         values = [dense(request.v).detach().contiguous() for request in requests]
         self._charge_edges(requests, values, plan)
         base, offsets = self._base_and_row_offsets(values)
@@ -220,16 +248,28 @@ class LocalNetwork:
             incoming = self._start_exchange(requests, values, base, offsets, plan)
             incoming.finish()
             addresses = np.concatenate([addresses, incoming.addresses])
-        return self._neighbours(plan, lambda columns: rows_at(addresses[columns], like=values[0]))
+        yield lambda columns: rows_at(addresses[columns], like=values[0])
+
+    def with_ghosts(self, plan: Plan, rows: NDArray) -> NDArray:
+        """Return this rank's rows, followed by those of its ghosts in the plan. No cost is counted."""
+        if self._layout.size == 1:
+            return rows
+        incoming = plan.ghost_exchange.send(addresses_of(rows), like=rows[0])
+        incoming.finish()
+        return np.concatenate([rows, rows_at(incoming.addresses, like=torch.from_numpy(rows)).numpy()])
+
+    def plan_of(self, request: Mix | Gather) -> Plan:
+        """Return the plan of a request among the nodes that are present in this round."""
+        masks = [mask for mask in (request.rows, self.here) if mask is not None]
+        participants = np.logical_and.reduce(masks) if masks else None
+        return self._plans.of(request.matrix or _MATRIX_OF_GATHER, participants)
 
     def senders(self, request: Mix | Gather) -> list[Gathered]:
         """Return, for each block, the neighbours that send to each of its nodes in this request. Nothing is sent.
 
         Only `offsets`, `nodes` and `weights` of each result are meaningful. Its `values` are placeholders.
         """
-        masks = [mask for mask in (request.rows, self.here) if mask is not None]
-        participants = np.logical_and.reduce(masks) if masks else None
-        return self._neighbours(self._plans.of(request.matrix or _MATRIX_OF_GATHER, participants), torch.from_numpy)
+        return self._neighbours(self.plan_of(request), torch.from_numpy)
 
     def _neighbours(self, plan: Plan, rows_of: Callable[[NDArray[np.int64]], torch.Tensor]) -> list[Gathered]:
         """Return the values, node numbers and weights of every node's neighbours, for each block of nodes.

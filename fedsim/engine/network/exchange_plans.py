@@ -94,6 +94,20 @@ class Plan:
         return senders, receivers
 
     @cached_property
+    def arcs(self) -> Ints:
+        """For each entry of `csr`, n times the receiver's position plus the sender's. These numbers are ascending."""
+        layout = self._layout
+        offsets, senders, _ = self._global_matrix
+        offsets = offsets[layout.lo : layout.hi + 1]
+        receivers = np.repeat(np.arange(layout.lo, layout.hi), np.diff(offsets))
+        return receivers * layout.n + senders[offsets[0] : offsets[-1]]
+
+    @cached_property
+    def is_arc(self) -> NDArray[np.bool_]:
+        """Whether each entry of `csr` connects two different nodes."""
+        return np.not_equal(*np.divmod(self.arcs, self._layout.n))
+
+    @cached_property
     def neighbours(self) -> Csr:
         """This rank's rows of the matrix in CSR form, without the diagonal."""
         offsets, columns, weights = self.csr

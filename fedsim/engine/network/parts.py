@@ -38,7 +38,8 @@ def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[An
     forms = _forms_of_parts(first.v)
     if forms is not None:  # The message is a tuple.
         # `request.models` marks which tensors of the tuple are models, so it does not apply to the joined message.
-        requests = [replace(request, v=_joined(request.v, type(first).__name__), models=None) for request in requests]
+        name = type(first).__name__
+        requests = [replace(request, v=_joined(request.v, name), models=None, _parts=forms) for request in requests]
 
     # The network only looks for the server's function, and for the size of its reply, in the first request.
     if isinstance(first, Serve):

@@ -140,6 +140,8 @@ def describe(request: Request) -> str:
     if request.copies is not None:
         # Neighbours keep copies of the sender's model under `request.name`, and add the message to them.
         words.append(f"onto copies {request.name!r}")
+    if request.increments:
+        words.append("as increments")
     if request.weight is not None:
         words.append("with weights")
     if request.behind:  # A node computes so many gradients while its message is on the way.

@@ -222,6 +222,8 @@ def causes_of_divergence(p: Prepared, metric: str) -> list[Finding]:
         finding = Finding(f"the step size {step:.3g} is above 1/L = {1 / L:.3g}", {key: suitable})
     elif p.setting.adversary is not None:
         finding = Finding("the run has Byzantine nodes. Try a robust method", {})
+    elif p.scenario.imperfect_channel:
+        finding = Finding("the channel is imperfect, which can make a method unstable at every step size", {})
     elif suitable or _may_lack_files(p) or p.setting.privacy is not None:  # A tuning would spend privacy.
         finding = Finding(f"the method is unstable at the step size {step:.3g}", {key: rounded(step / 10)})
     else:

@@ -84,6 +84,8 @@ class Approach:
         is_convex = kind in CURVATURES and kind is not NonconvexLogisticParameters and not p.problem.weak_convexity
         is_single = not (p.scenario.variant or p.scenario.cell)
         has_one_goal = p.kind.has_models and not p.has_personal_models and p.setting.adversary is None
+        # Over an imperfect channel, neither a larger step nor a longer run need reach the optimum.
+        has_one_goal &= p.scenario.imperfect_channel is None
         is_bounded = 0 < p.scenario.horizon < math.inf and p.problem.dim <= MOST_COEFFICIENTS
         return is_convex and is_single and has_one_goal and is_bounded
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import math
 import warnings
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import fields, is_dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
@@ -17,7 +19,7 @@ import torch
 
 from fedsim.api.algorithm import Algorithm, DynamicsAlgorithm, SyncAlgorithm
 from fedsim.api.privacy import Perturb, Release, Spend
-from fedsim.api.requests import Attacked, Mean, Mix, Request, Sum
+from fedsim.api.requests import Attacked, Gather, Mean, Mix, Request, Route, Sum
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.data.holding import first_held_node
 from fedsim.engine.costs import RoundCosts
@@ -44,11 +46,13 @@ class StateSize(NamedTuple):
         per_node: those that each node has, or infinity if not even one node fits into the memory.
         shared: those that each process has once.
         is_known: False if these are only the bytes of the models, and the rest is unknown.
+        of_channel: the part of `per_node` that an imperfect channel may keep for a node of the average degree.
     """
 
     per_node: float
     shared: float = 0
     is_known: bool = True
+    of_channel: float = 0
 
     def of(self, n_nodes: int) -> float:
         """Return the bytes of a process with this number of nodes."""
@@ -60,7 +64,36 @@ def state_size(p: Prepared, calls_custom_method: bool = False) -> StateSize:
 
     The `start` of a custom method may print or count its calls, so it only runs with `calls_custom_method`.
     """
-    return _size_with(p.algorithm, p, calls_custom_method)
+    size = _size_with(p.algorithm, p, calls_custom_method)
+    of_channel = _channel_bytes(p, may_call=size.is_known and size.per_node < math.inf)
+    return size._replace(per_node=size.per_node + of_channel, of_channel=of_channel)
+
+
+def _channel_bytes(p: Prepared, may_call: bool) -> float:
+    """Return the bytes of the messages that a channel keeps, for each node.
+
+    A first round of one node shows the exchanges. If it cannot be tried, or has none, one exchange of models counts.
+    """
+    channel = p.scenario.imperfect_channel
+    if channel is None or not isinstance(p.algorithm, SyncAlgorithm):
+        return 0
+    requests: list[Request] = []
+    if may_call:
+        with suppress(Exception), _quietly():
+            _start_of_one_node(p.algorithm, p, requests_of_round=requests)
+    exchanges = [
+        (_bytes_of(_dense_parts(request.v)), request.copies is not None)
+        for request in requests
+        if isinstance(request, Mix | Gather | Route)
+    ]
+    topology = p.topology
+    degree = (2 * topology.m if topology.arcs is None else len(topology.arcs)) / topology.n
+    # The messages of a node are equal unless they have noise. Undoing a round needs one more round of everything.
+    n_rounds = min(channel.delays.max, p.scenario.horizon) + 2 if channel.withholds else 0
+    n_sent = n_rounds * (degree if channel.noise else 1)
+    n_last = degree if channel.withholds else 0
+    exchanges = exchanges or [(p.problem.dim * p.problem.dtype.itemsize, False)]
+    return sum(size * (n_sent + (2 * degree if has_copies else n_last)) for size, has_copies in exchanges)
 
 
 def models_size(p: Prepared) -> StateSize:
@@ -82,7 +115,7 @@ def _size_with(algorithm: Algorithm, p: Prepared, calls_custom_method: bool) -> 
     if not isinstance(algorithm, SyncAlgorithm) or not may_call or model > LARGEST_TRIED_SHARE * memory():
         return only_models
     try:
-        with seeded(), within_memory(), warnings.catch_warnings(action="ignore"), np.errstate(all="ignore"):
+        with _quietly():
             parts = list(parts_of(_start_of_one_node(algorithm, p)))
     except Exception as error:  # The method may need real numbers. If it has an error, the run reports it.
         return StateSize(math.inf) if is_too_large(error) else only_models
@@ -91,18 +124,32 @@ def _size_with(algorithm: Algorithm, p: Prepared, calls_custom_method: bool) -> 
     return StateSize(0, of_rows + shared) if algorithm.pools_records else StateSize(of_rows, shared)
 
 
-def _start_of_one_node(algorithm: SyncAlgorithm, p: Prepared) -> Any:
+@contextmanager
+def _quietly() -> Iterator[None]:
+    with seeded(), within_memory(), warnings.catch_warnings(action="ignore"), np.errstate(all="ignore"):
+        yield
+
+
+def _start_of_one_node(algorithm: SyncAlgorithm, p: Prepared, requests_of_round: list[Request] | None = None) -> Any:
+    """Return the first state. If a list is given, also run round 0, and append its requests."""
     problem = p.problem
     node = first_held_node(problem)
     streams = Streams(p.scenario.seed)
     oracle = _IdleOracle(problem, node, streams, RoundCosts())
     oracle.buffers = oracle.initial_buffers.reshape(1, -1)
     oracle.rng = draws = RoundDraws(streams, node, START, torch.device("cpu"), problem.dtype)
-    coroutine = algorithm.in_round(0).start(torch.zeros(1, problem.dim, dtype=problem.dtype), oracle, draws)
+    algorithm = algorithm.in_round(0)
+    state = _run_alone(algorithm.start(torch.zeros(1, problem.dim, dtype=problem.dtype), oracle, draws), [])
+    if requests_of_round is not None:
+        _run_alone(algorithm.round(state, 0, oracle, draws), requests_of_round)
+    return state
+
+
+def _run_alone(coroutine: Coroutine[Any, Any, Any], requests: list[Request]) -> Any:
     try:
-        request = coroutine.send(None)
+        requests.append(coroutine.send(None))
         while True:
-            request = coroutine.send(_own_message(request))
+            requests.append(coroutine.send(_own_message(requests[-1])))
     except StopIteration as end:
         return end.value
     finally:
@@ -115,7 +162,10 @@ def _own_message(request: Request) -> Any:
         return None
     if not isinstance(request, Mix | Sum | Mean | Attacked | Release | Perturb):
         raise Unsupported("the size of this result depends on other nodes")
-    message: Any = request.v
+    return _dense_parts(request.v)
+
+
+def _dense_parts(message: Any) -> Any:
     if isinstance(message, tuple):
         return tuple(getattr(part, "dense", part) for part in message)
     return getattr(message, "dense", message)
@@ -193,7 +243,9 @@ def _nodes_of_process(p: Prepared) -> int:
 def _amount_of_state(p: Prepared, size: StateSize, needed: float) -> str:
     if needed == math.inf:
         return f"the state of {p.algorithm.called} is too large even for one node"
-    return f"the state of {p.algorithm.called} takes {'' if size.is_known else 'at least '}{in_units(needed)}"
+    with_channel = " with its channel" if size.of_channel else ""
+    at_least = "" if size.is_known else "at least "
+    return f"the state of {p.algorithm.called}{with_channel} takes {at_least}{in_units(needed)}"
 
 
 def _cause(p: Prepared, size: StateSize) -> tuple[str, str]:
@@ -203,6 +255,8 @@ def _cause(p: Prepared, size: StateSize) -> tuple[str, str]:
     """
     algorithm = p.algorithm
     n = p.layout.n
+    if size.of_channel > size.per_node / 2:
+        return "channel", "Use a shorter delay, a graph with fewer edges"
     keys = [field.name for field in fields(algorithm) if field.init] if is_dataclass(algorithm) else []
     numbers = {key: value for key in keys if type(value := getattr(algorithm, key)) is int and value > 1}
     for key in sorted(numbers, key=numbers.__getitem__, reverse=True) if size.is_known else ():
@@ -218,11 +272,16 @@ def _cause(p: Prepared, size: StateSize) -> tuple[str, str]:
 
 def state_facts(p: Prepared, size: StateSize) -> dict[str, Any]:
     """Return the size of the state of all nodes as plain data."""
-    return {"bytes": size.of(p.layout.n), "per_node": size.per_node, "is_known": size.is_known}
+    facts = {"bytes": size.of(p.layout.n), "per_node": size.per_node, "is_known": size.is_known}
+    return facts | {"channel": size.of_channel * p.layout.n} if size.of_channel else facts
 
 
 def state_text(facts: dict[str, Any]) -> str:
     """Return the result of `state_facts` in words."""
+    if channel := facts.get("channel"):
+        share = 1 - channel / facts["bytes"]
+        state = {"bytes": share * facts["bytes"], "per_node": share * facts["per_node"], "is_known": facts["is_known"]}
+        return f"{state_text(state)}. The channel keeps about {in_units(channel)} of messages"
     if not facts["is_known"]:
         return f"fedsim cannot estimate the method's state. The models alone take {in_units(facts['bytes'])}"
     return f"the method's state starts with {in_units(facts['bytes'])}, {in_units(facts['per_node'])} for each node"

@@ -200,6 +200,9 @@ def audit(prepared: Prepared, trials: int = 10_000, seed: int = 0, rounds: int |
                 " or a record's weight too large"
             )
 
+    notes = list(notes_on_uncovered_preparation(prepared.problem))
+    if prepared.scenario.imperfect_channel:
+        notes.append("channel: the audit runs without it, since it only acts on what the nodes have already released")
     return Verdict(
         claimed=claimed,
         certified=certified,
@@ -214,7 +217,7 @@ def audit(prepared: Prepared, trials: int = 10_000, seed: int = 0, rounds: int |
         own_reach=own_reach,
         noise={kind: estimate.value for kind, estimate in noises.deviations().items()},
         correlation={sources: estimate.value for sources, estimate in noises.correlations().items()},
-        notes=notes_on_uncovered_preparation(prepared.problem),
+        notes=notes,
     )
 
 
