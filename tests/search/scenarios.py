@@ -73,6 +73,9 @@ VALUES = {
     "records": [{"kind": "flip_labels"}, {"kind": "backdoor", "size": 1}],
     "record.tests": [{"flipped": {"kind": "flip_labels", "share": 0.5}}],
     "cluster.loss": [0.05, 0.5, {"p": 0.3, "r": 0.4}],
+    "channel.noise": [0.01, 0.1],
+    "channel.drop": [0.1, 0.5, {"p": 0.3, "r": 0.4}],
+    "channel.delay": [1, {"max": 2}, {"min": 1, "max": 3}],
     "cluster.file": ["phones", "homes", "sites"],
     "cluster.devices": [str(DEVICES)],
     "cluster.network": [
@@ -330,4 +333,7 @@ def changes_of(draw, plain):
         names = draw(st.permutations(sorted(keys)))[: draw(st.integers(0, most))]
         changes += [(name, draw(keys[name])) for name in names]
     together = draw(st.sampled_from([*[{}] * len(TOGETHER), *TOGETHER]))
+    if plain["topology"]["kind"] != "server" and draw(st.booleans()):
+        keys = keys_of("channel")
+        changes += [(name, draw(keys[name])) for name in draw(st.permutations(sorted(keys)))[: draw(st.integers(1, 4))]]
     return [*changes, *together.items()]

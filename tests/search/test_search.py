@@ -62,6 +62,7 @@ def forgotten_keys(schema, section, seen):
 def test_the_search_draws_every_key():
     """If the schema does not describe the values of a new key, it needs an entry in `VALUES` or `NOT_DRAWN`."""
     sections = ["algorithm", "problem", "rates", "mixing", "start", "privacy", "cluster", "record", "adversary", "keep"]
+    sections += ["channel"]
     assert not {key for name in sections for key in forgotten_keys(SCHEMA["properties"][name], name, set())}
 
 
@@ -91,6 +92,9 @@ FINISH = {
     "dropout with svrg": scenario(
         "algorithm: {kind: gradient_tracking, eta: 0.03, batch: {size: 5}, estimator: {kind: svrg, probability: 0.4}}",
         dropout=0.3,
+    ),
+    "channel with absent nodes and running statistics": scenario(
+        f"{SGD}cluster: {{offline: 0.3}}\nchannel: {{noise: 0.01, drop: 0.2, delay: {{max: 2}}}}", norm=True
     ),
     "dropout with absent nodes": scenario(f"{SGD}cluster: {{offline: 0.5}}", dropout=0.3),
     "saga with a batch": scenario(
