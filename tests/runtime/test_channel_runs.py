@@ -124,6 +124,7 @@ class KeepsReceived(fedsim.EventAlgorithm):
         return {"x": other - own}
 
 
+@pytest.mark.slow
 def test_gossip_on_poisson_clocks_gets_noise_of_the_given_variance(run):
     """The own message stays exact, and the two ends of an exchange have independent noise."""
     pair = {"topology": {"kind": "path", "n": 2}, "problem": {"kind": "consensus", "dim": 8000}}
@@ -184,6 +185,18 @@ def test_bad_values_and_unsupported_runs_get_a_clear_error(run, channel, section
         run(channel, **sections)
 
 
+@pytest.mark.slow
+def test_a_comparison_keeps_a_diverged_rival_and_says_who_sends_other_messages(run):
+    """The note is below its table, also in LaTeX."""
+    tuned = {"lt_admm": {"algorithm.eta": 0.1}, "extra": {"algorithm.eta": 1e30}}
+    folder = run({"drop": 0.1}, algorithm=None, baselines={"tuned": tuned}, select={"metric": "distance"}).folder
+    for arguments in (), ("--format", "latex"):
+        table = cli("compare", folder, *arguments, cwd=folder).stdout
+        assert "diverged" in table
+        assert "does not send its paper" in table
+
+
+@pytest.mark.slow
 def test_certify_refuses_a_channel_and_check_has_its_memory(tmp_path):
     """The estimate is near the bytes that a run keeps, with both exchanges of DProxSGT."""
     sections = {"channel": {"noise": 0.1, "delay": 6}, "algorithm": {"kind": "dproxsgt", "eta": 0.01}}

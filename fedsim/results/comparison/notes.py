@@ -8,6 +8,7 @@ from math import isfinite, isnan
 
 import numpy as np
 
+from fedsim.api.channel import ON_OTHER_MESSAGES
 from fedsim.columns import rounded_up
 from fedsim.errors import few
 from fedsim.results.comparison.caveats import stored_baselines
@@ -24,6 +25,11 @@ DEGRADATION_FACTOR = 2  # factor between the tuned and the reported value from w
 def notes_of(result: Result | StudyResult) -> list[str]:
     """Return the warnings of a study and the notes of its runs, each once."""
     return [*dict.fromkeys(note for part in (result, *result.runs) for note in part.facts.get("notes", ()))]
+
+
+def message_notes(result: Result | StudyResult) -> list[str]:
+    """Return the notes on methods that do not send their paper's messages over an imperfect channel."""
+    return [note for note in notes_of(result) if ON_OTHER_MESSAGES in note]
 
 
 def privacy_notes(result: Result | StudyResult) -> list[str]:
