@@ -2,7 +2,7 @@
 name: imperfect-channels
 claim: >-
   With tuned values, no method withstands all three faults of a channel. On a perfect one, all but decentralised SGD
-  reach a squared distance below 1e-16 in 400 rounds. Decentralised SGD stays between 1e-3 and 3e-3 on every channel,
+  reach a squared distance below 1e-16 in 400 rounds. Decentralised SGD ends between 1e-3 and 3e-3 on every channel,
   which is the best result under noise and under losses. Under delays, only Push-DIGing does better (4e-11), but
   under losses its weights vanish, and it makes no progress. CDProxSGT ends at 0.06 under noise and 0.15 under losses,
   since noise and losses stay in its copies for ever. Its tuning then nearly switches the gossip of the tracker off.
