@@ -95,14 +95,14 @@ def keys_page() -> str:
     for name, cls in sections.items():
         for path, inner in _inner_sections(name, cls):
             places.setdefault(inner, []).append(path)
-    forms = [cls for cls, paths in places.items() if len(paths) > 2]
+    forms = [cls for cls, paths in places.items() if "schedule.node_rates" in paths]
     for name, cls in sections.items():
         lines += [f"## {name}", "", summary(cls), "", *table(keys_of_section(cls))]
         headings = set()
         for inner, paths in places.items():
             if inner in forms or not paths[0].startswith(f"{name}."):
                 continue
-            heading = " and ".join(f"`{path}`" for path in paths)
+            heading = _listed(paths) if len(paths) > 1 else f"`{paths[0]}`"
             lines += [] if heading in headings else [f"### {heading}", ""]
             headings.add(heading)
             lines += [summary(inner), "", *table(keys_of_section(inner))]

@@ -179,6 +179,13 @@ def test_generated_pages_have_no_empty_or_merged_rows():
     assert {page.name: keys for page in pages if (keys := faulty_rows(page.read_text()))} == {}
 
 
+def test_the_keys_of_bursts_are_not_listed_as_values_for_each_node():
+    """Three keys accept bursts, but none of them has a value for each node."""
+    sections, _, forms = (DOCS / "reference/keys.md").read_text().partition("## Values for")
+    assert "Gilbert and Elliott" in sections
+    assert "Gilbert and Elliott" not in forms
+
+
 def test_the_api_page_lists_every_public_name():
     """No name in `fedsim.__all__` is missing from the page of the Python interface."""
     import fedsim
