@@ -127,6 +127,8 @@ def reason_for_no_mixing(cls: type[Algorithm], options: Mapping[str, Any]) -> st
     """Return the reason why a synchronous method needs no mixing matrix, or None if it may need one."""
     if "laplacian" in cls.needs:
         return "uses the graph's Laplacian"
+    if is_of_fedsim(cls) and options.get("graph") is True:
+        return "weights its neighbours by their function values"
     return NO_NEIGHBOURS if needs_server(cls, options) else None
 
 

@@ -65,6 +65,7 @@ class Optimizer(torch.optim.Optimizer):
         L: smoothness of every node's loss, for methods that compute their parameters from it.
         mu: strong convexity of every node's loss, for the same methods.
         timeout: seconds without a sign of life after which a process counts as failed.
+        channel: only `None`, since a loop sends real messages. Imperfect channels are simulated by `fedsim.run`.
 
     Attributes:
         steps: number of calls of `step`.
@@ -91,7 +92,13 @@ class Optimizer(torch.optim.Optimizer):
         L: float | None = None,
         mu: float | None = None,
         timeout: float = 120.0,
+        channel: None = None,
     ) -> None:
+        if channel is not None:
+            raise InputError(
+                "channel: a training loop sends real messages, and adds no noise, drops or delays. Remove the argument,"
+                " or simulate the training with fedsim.run and a fedsim.Network"
+            )
         if isinstance(model, torch.nn.Module):
             module = model.module if isinstance(model, DistributedDataParallel) else model
             super().__init__(module.parameters() if groups is None else groups, {})

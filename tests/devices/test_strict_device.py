@@ -90,3 +90,13 @@ def test_models_stay_on_the_device_and_doctor_finds_a_fault(tmp_path):
     assert observations["fedavg_ft"]["peak"] < 18
     assert [problem.partition(":")[0] for problem in results["doctor"]] == ["frozen"]
     assert results["moe_training"] == ""
+
+
+@pytest.mark.slow
+@needs_far
+def test_a_channel_is_refused_on_the_device(tmp_path):
+    """Its faults are computed on the CPU."""
+    sections = {"channel": {"drop": 0.1}, "engine": {"device": "cuda"}, "schedule": {"horizon": 1}}
+    imports = "import far; far.install(); import fedsim; from device_cases import CASES"
+    done = python("-c", f"{imports}; fedsim.run(CASES['extra'] | {sections}, folder={str(tmp_path / 'run')!r})")
+    assert "channel: it is only simulated on the CPU" in done.stderr

@@ -11,6 +11,8 @@ from support.runs import prepared_run
 
 import fedsim
 from fedsim.runtime.previews.state_memory import state_size
+from fedsim.testing.device_cases import BALANCED, EXPERTS
+from fedsim.tools.audit.audit import audit_run
 
 RNG = np.random.default_rng(0)
 N, DIM = 5, 3
@@ -222,3 +224,35 @@ def test_a_private_run_keeps_its_epsilon(run):
     perfect, noisy = (run(channel, **private) for channel in (None, {"noise": 5.0, "drop": 0.3}))
     assert perfect.last("epsilon") == noisy.last("epsilon")
     assert any("earns no privacy" in note for note in noisy.facts["notes"])
+    assert any("the audit runs without it" in note for note in audit_run(noisy.folder, trials=20).notes)
+
+
+def test_a_training_loop_refuses_a_channel():
+    """The error says where a channel works."""
+    with pytest.raises(fedsim.InputError, match=r"channel: a training loop .* fedsim\.run"):
+        fedsim.Optimizer(torch.nn.Linear(2, 1), PLAIN["algorithm"], channel={"drop": 0.1})
+
+
+@pytest.mark.slow
+def test_the_gossip_of_experts_has_faults_and_their_tokens_have_none(run):
+    """A note says so."""
+    sections = {"problem": EXPERTS, "algorithm": BALANCED | {"bias_sync": "gossip"}, "schedule": {"horizon": 3}}
+    perfect, imperfect = (run(channel, **sections) for channel in (None, {"noise": 0.1, "drop": 0.3}))
+    assert perfect.digest != imperfect.digest
+    assert any("such as tokens, are sent without faults" in note for note in imperfect.facts["notes"])
+
+
+@pytest.mark.slow
+def test_particles_are_a_method_on_a_graph_if_they_use_it(run):
+    """Only then do they accept a channel, and have no note on unused edges. They never use mixing weights."""
+    problem = {"kind": "test_function", "function": "rastrigin", "dim": 2}
+    cbo = {"kind": "cbo", "alpha": 30, "dt": 0.1, "sigma": 2}
+    on_graph, with_server = ({"problem": problem, "algorithm": cbo | {"graph": g}} for g in (True, False))
+    perfect = run(None, **on_graph)
+    assert not any("edges" in note for note in perfect.facts["notes"])
+    assert any("edges" in note for note in run(None, **with_server).facts["notes"])
+    assert run({"drop": 0.5}, **on_graph).digest != perfect.digest
+    with pytest.raises(fedsim.InputError, match="mixing: cbo weights its neighbours by their function values"):
+        run(None, **on_graph, mixing={"lazy": True})
+    with pytest.raises(fedsim.InputError, match="cbo sends none"):
+        run({"drop": 0.5}, **with_server)
