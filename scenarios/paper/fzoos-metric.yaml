@@ -2,10 +2,11 @@
 name: fzoos-metric
 claim: >-
   Every client has three of ten digits, and the methods optimise the mean of the clients' own F1 scores from a trained
-  start. Within 11,000 function values, no method improves it much (from 0.379 to between 0.385 and 0.41), and the F1
-  score over all records does not improve (from 0.758 to between 0.745 and 0.759). A client scores only 128 records, so
-  most nearby queries return the same value. This cannot test the paper's claim, which `paper/fzoos-adult` does. One
-  minute. The methods have fixed values, and are not tuned.
+  start. Within 11,000 function values, no method improves it much: `loss`, which is 1 minus this mean, falls from 0.62
+  to no less than 0.6. The F1 score over all records does not improve: `fedsim plot FOLDER --metric f1`. A client scores
+  only 128 records, so most nearby queries return the same value. This cannot test the paper's claim, which
+  `paper/fzoos-adult` does. Four minutes. The methods have fixed values, and are not tuned.
+question: {metric: loss}
 seed: 0
 seeds: 3
 data_seed: 0

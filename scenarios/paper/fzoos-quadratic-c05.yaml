@@ -3,8 +3,9 @@ name: fzoos-quadratic-c05
 claim: >-
   With little heterogeneity (C = 0.5, 300 dimensions, five clients), FZooS comes within a distance of 1 of the optimum
   with a quarter of FedZO's function values. It sends twenty times as many bytes, because 10,000 random features are
-  sent in every round. (Shu et al., FZooS, 2023, section 6.1; one minute.) The methods have fixed values, whereas
-  `suite/query-time` tunes them.
+  sent in every round. (Shu et al., FZooS, 2023, section 6.1; two and a half minutes.) The methods have fixed values,
+  whereas `suite/query-time` tunes them.
+question: {to: distance=1, cost: queries}
 seed: 1234
 seeds: 3
 data_seed: each

@@ -3,8 +3,9 @@ name: fzoos-quadratic-c5
 claim: >-
   With heterogeneity C = 5, 300 dimensions and five clients, FZooS comes within a distance of 1 of the optimum with a
   fifth to a quarter of the function values that FedZO, FedProx and SCAFFOLD-II need. It sends fifteen times as many
-  bytes as FedZO. (Shu et al., FZooS, 2023, section 6.1; one and a half minutes.) The methods have fixed values,
-  whereas `suite/query-time` tunes them.
+  bytes as FedZO. (Shu et al., FZooS, 2023, section 6.1; two and a half minutes.) The methods have fixed values, whereas
+  `suite/query-time` tunes them.
+question: {to: distance=1, cost: queries}
 seed: 1234
 seeds: 3
 data_seed: each
