@@ -15,7 +15,7 @@ from itertools import chain, count
 from pathlib import Path
 
 from fedsim import __version__
-from fedsim.errors import InputError
+from fedsim.errors import InputError, shell_word
 from fedsim.privacy.ledger import FILE as LEDGER
 from fedsim.results.result import STUDY, TUNING, StudyResult
 from fedsim.results.trials import TABLE
@@ -34,6 +34,20 @@ def other_version(study: StudyResult, reused: Container[str] = ()) -> str | None
                 if run.folder.name not in reused and has_started(run.facts):
                     return None if version_of(run.facts) == __version__ else version_of(run.facts)
     return None
+
+
+def mention_failed_runs(study: StudyResult) -> None:
+    """If a sweep of another version has runs that may succeed in a further attempt, name the command that makes it."""
+    with suppress(InputError, FileNotFoundError):  # The user may have removed a run.
+        if "sweep" not in study.facts or not (version := other_version(study)):
+            return
+        if n_failed := sum(run.status == "failed" and not run.ending.is_final for run in study.cells):
+            say(
+                "note",
+                f"{n_failed} of {len(study.cells)} runs have failed, but resume does not change a study of fedsim"
+                f" {version}. To try them again, run `fedsim sweep SCENARIO --folder {shell_word(study.folder)}` with"
+                " the study's scenario and overrides. This repeats all runs, and keeps the earlier results",
+            )
 
 
 def keep_earlier_study(root: Path, reused: Container[str]) -> bool:

@@ -40,7 +40,7 @@ from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import as_plain_data, parse_overrides
 from fedsim.scenario.selection import PER_SEED_KEY
 from fedsim.study.driver import end_study, final_row_reporter, run_study, simulate, write_digests
-from fedsim.study.earlier_versions import other_version
+from fedsim.study.earlier_versions import mention_failed_runs, other_version
 from fedsim.study.extend import extend_run, finish_swaps, longer_scenario, mention_unfinished_extension
 from fedsim.study.folder import attach_folder_to_errors, readable_everywhere, refuse_unwritable, usable_folder
 from fedsim.study.loading import found, study_of
@@ -164,7 +164,8 @@ def resume(
     """Resume a run, or the unfinished runs of a study, from the last checkpoint.
 
     The result is identical bit for bit to that of an uninterrupted run. Without `overrides`, a finished run or study
-    stays unchanged, whichever version of fedsim has computed it.
+    stays unchanged, whichever version of fedsim has computed it. In a sweep of this version, runs that have failed with
+    an error are tried again, and the selection may then change.
 
     Args:
         folder: the folder of the run or study.
@@ -331,6 +332,7 @@ def _resume(
         if saved.is_single_run and saved.results.status == "finished":
             return Result(root)
         if not changes and _is_complete_study(saved.results):
+            on_root(lambda: mention_failed_runs(StudyResult(root)))
             return StudyResult(root)
         pending_runs = [] if arguments_to_load_sweep else saved.pending()
     # Everything has been read from `readable`, so the simulation does not need the temporary copy.
@@ -349,14 +351,14 @@ def _is_complete_study(results: Result | StudyResult) -> bool:
     try:
         if other_version(results):  # This version would reuse none of the runs.
             return all(run.ending.has_ended for run in results.runs)
-        if not all(run.ending.has_ended for run in results.cells):
+        if not all(run.ending.is_final for run in results.cells):
             return False
     except (InputError, FileNotFoundError):  # The user has removed a run.
         return False
     # A command may have been killed before it wrote the totals.
     lacks_digest = results.status == "finished" and "digest" not in facts
     lacks_epsilon = "privacy" not in facts and any(run.facts.get("privacy") for run in results.runs)
-    return all(run.ending.is_final for run in results.runs) and not (lacks_digest or lacks_epsilon)
+    return not (lacks_digest or lacks_epsilon)
 
 
 def _load_saved_runs(
