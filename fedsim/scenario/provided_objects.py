@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, is_dataclass
 from functools import cached_property
 from pathlib import Path
@@ -33,12 +33,14 @@ class Provided:
         title: its name in tables, if it is one of the values of a swept key.
         changes: values of its keys that the cell of a sweep sets, by dotted key.
         source: with `changes`, the unchanged object.
+        problems: the problems that were made from the object, each with its keys.
     """
 
     value: Any
     title: str = ""
     changes: Mapping[str, Any] = field(default_factory=dict)
     source: Provided | None = None
+    problems: list[tuple[Mapping[str, Any], Any]] = field(default_factory=list)
 
     @property
     def original(self) -> Provided:
@@ -58,6 +60,15 @@ class Provided:
     def with_key(self, key: str, value: Any) -> Provided:
         """Return the object with a changed key. The change is checked and applied by `objects_in`."""
         return Provided(self.value, self.title, {**self.changes, key: value}, self.original)
+
+    def shared_problem(self, keys: Mapping[str, Any], make: Callable[[], Any]) -> Any:
+        """Return the problem of this object with these keys. Runs get the same one, and so only build it once."""
+        problems = self.original.problems
+        for known_keys, problem in problems:
+            if _are_same(known_keys, keys):
+                return problem
+        problems.append((keys, make()))
+        return problems[-1][1]
 
     def __deepcopy__(self, memo: Any) -> Provided:
         return self
@@ -99,8 +110,21 @@ def objects_in(sections: Mapping[str, Any], base: Path) -> ProvidedObjects:
     if isinstance(algorithm, Mapping) and any(isinstance(value, Provided) for value in algorithm.values()):
         objects["algorithm"] = build("algorithm", _without_wrappers(algorithm), base)
     if isinstance(problem, Mapping) and isinstance(problem.get("data"), Provided):
-        objects["problem"] = _problem_on_arrays(_without_wrappers(problem))
+        objects["problem"] = problem["data"].shared_problem(
+            problem, lambda: _problem_on_arrays(_without_wrappers(problem))
+        )
     return ProvidedObjects(**objects)
+
+
+def _are_same(a: Any, b: Any) -> bool:
+    """Return whether two sections have equal plain values, and the very same objects."""
+    if type(a) is not type(b):
+        return False
+    if isinstance(a, Mapping):
+        return _are_same([*a.items()], [*b.items()])
+    if isinstance(a, list | tuple):
+        return len(a) == len(b) and all(map(_are_same, a, b))
+    return a is b or (isinstance(a, str | int | float) and a == b)
 
 
 def extract_score_functions(sections: dict[str, Any]) -> dict[str, Any]:
@@ -132,9 +156,12 @@ def _with_swept_keys(name: str, given: Provided, base: Path) -> Any:
         return _with_swept_keys(name, Provided(graph, changes=others), base)
     from fedsim.problems.network import Network
 
-    if isinstance(given.value, Network):  # This problem has its own method to change keys.
-        return given.value.with_keys(_without_wrappers(given.changes))
-    return with_keys(given.value, _without_wrappers(given.changes), base, (name,))
+    def changed() -> Any:
+        if isinstance(given.value, Network):  # This problem has its own method to change keys.
+            return given.value.with_keys(_without_wrappers(given.changes))
+        return with_keys(given.value, _without_wrappers(given.changes), base, (name,))
+
+    return given.shared_problem(given.changes, changed) if name == "problem" else changed()
 
 
 def content_of(value: Any) -> Any:

@@ -71,8 +71,8 @@ class RunBuilder:
             # Only the selected cell is reported, so the reported runs are named after the variant instead of the cell.
             run, sections = self._run_of_cell(plan, variant, cell, cell_title=None)
             reported_run, tuning_run = self._reported_and_tuning_version(run, select)
-            if not plan.variant.sections.get("record") and not any(key.startswith("record") for key in cell):
-                tuning_run = _with_lean_record(tuning_run, select)
+            has_record = bool(plan.variant.sections.get("record")) or any(key.startswith("record") for key in cell)
+            tuning_run = _with_fewer_curves(tuning_run, select, has_record)
             reported_runs += _for_each_seed(reported_run, sections, plan.seeds, plan.name)
             tuning_runs += _for_each_seed(tuning_run, sections, plan.tuning_seeds, cell_name)
         return reported_runs, tuning_runs
@@ -211,16 +211,27 @@ def _check_tuning_run(run: Scenario, select: Select, errors: ValidationErrors) -
                 errors.add(("select", "halving"), text)
 
 
-def _with_lean_record(run: Scenario, select: Select) -> Scenario:
-    """Return a tuning run that computes most metrics only at its start and its end, if the selection reads no more."""
+def _with_fewer_curves(run: Scenario, select: Select, has_record: bool) -> Scenario:
+    """Return a tuning run that computes most metrics only at its start and its end, if the selection reads no more.
+
+    By default, this needs a scenario without a section `record`, and leaves the curve that would break a tie.
+    """
     stop = run.stop or {}
     ends_at_budget = select.at == "end" or all((count_of(cost) or cost) in stop for cost in select.at)
-    reads_curve_of_score = select.goal and score_in(select.goal.metric) and select.goal.metric not in stop
-    horizon: Any = (run.schedule or {}).get("horizon", _NEVER)
-    is_valid = run.record and isinstance(horizon, int | float) and 1 < horizon < math.inf
-    if not is_valid or not ends_at_budget or reads_curve_of_score or select.halving or "app" in (run.problem or {}):
+    if not run.record or not ends_at_budget or "app" in (run.problem or {}):
         return run
-    return replace(run, sections={**run.sections, "record": {**run.record, "intervals": {"*": float(horizon)}}})
+
+    is_score = bool(score_in(select.compared_metric))
+    reads_curve_of_score = is_score and select.goal and select.goal.metric not in stop
+    horizon: Any = (run.schedule or {}).get("horizon", _NEVER)
+    is_valid = isinstance(horizon, int | float) and 1 < horizon < math.inf
+    if is_valid and not (has_record or reads_curve_of_score or select.halving):
+        run = replace(run, sections={**run.sections, "record": {**run.record, "intervals": {"*": float(horizon)}}})
+        if is_score or select.needs_curve:  # No further curve can be omitted.
+            return run
+    if select.curves:
+        return run
+    return replace(run, curves="deciding" if select.needs_curve else "none")
 
 
 def _with_metric_recorded(variant: Variant, metric: str) -> Variant:

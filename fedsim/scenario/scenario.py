@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from fedsim import __version__
 from fedsim.columns import score_in
@@ -68,6 +68,9 @@ class Scenario:
         score_functions: the Python functions in `record.scores`.
         cell: in a sweep, the values of the swept keys.
         is_tuning: whether this run only serves to select a cell.
+        curves: the metrics that a tuning run computes between its start and its end: `all` that `record` asks for, the
+            `deciding` ones of `stop`, `keep` and `select`, or `none` but those of `stop` and `keep`. A run that cannot
+            be repeated freely takes `none` for `deciding`.
         provided: Python objects that replace sections.
         given: these sections as the script has passed them.
         sources: hashes of the files behind the names `file.py:Class` in the sections.
@@ -101,6 +104,7 @@ class Scenario:
     parent_variant: str | None = None
     cell: Mapping[str, Any] = field(default_factory=dict)
     is_tuning: bool = False
+    curves: Literal["all", "deciding", "none"] = "all"
     provided: ProvidedObjects = field(default_factory=ProvidedObjects)
     given: Mapping[str, Any] = field(default_factory=dict)
     sources: Mapping[str, str] = field(default_factory=dict)
@@ -230,6 +234,8 @@ class Scenario:
             entries["sets_timeout"] = True
         if self.is_tuning:
             entries["is_tuning"] = True
+        if self.curves != "all":
+            entries["curves"] = self.curves
         if self.objects:
             # Python objects have no section that could show the default weights of the nodes.
             entries |= {"objects": list(self.objects), "weights": self.weights}
@@ -274,6 +280,8 @@ class Scenario:
         tuned_score = self.tuned_on if score_in(self.tuned_on) else None
         optional_parts = [self.cluster, tuned_score, self.keep, dict(self.modules), self.app_code(), dict(self.budget)]
         parts += [part for part in optional_parts if part]
+        if self.curves != "all":
+            parts.append([self.curves, self.tuned_on])
         python_objects = self.given
         if python_objects:
             # The weights of the nodes are usually in the section `problem`, but an object may have replaced it.

@@ -64,6 +64,8 @@ class Select:
         per_seed: `true`, or a list of methods, which then get a separate tuning for each reported seed. The comparison
             then covers the luck of the tuning. Each tuning has other seeds, and the open search shifts its starts by
             factors from 1/3 to 3. Stored baselines are tuned again.
+        curves: with `false`, a trial computes only the values of metrics that the selection reads, whatever `record`
+            says. Tied cells are repeated with the curve of the compared metric. Reported runs keep all curves.
     """
 
     seeds: Count | list[NonNegativeInt] = 1
@@ -80,6 +82,7 @@ class Select:
     search_seed: Annotated[int, Field(ge=0, lt=2**32)] = 0
     budget: Positive | None = None
     per_seed: bool | list[str] = False
+    curves: bool = True
 
     # The directions of custom scores, which `with_scores` sets. `ClassVar` keeps them from being a key of this section.
     _directions: ClassVar[Mapping[str, str | None]] = {}
@@ -164,6 +167,11 @@ class Select:
         budget = {} if self.at == "end" else self.at
         halving = self.halving or {}
         return self.cost == "seconds" or "seconds" in budget or "seconds" in halving
+
+    @property
+    def needs_curve(self) -> bool:
+        """Whether the selection reads the compared metric before the end of a trial, even without a tie."""
+        return self.to is not None or self.halving is not None
 
     @property
     def budgets(self) -> list[tuple[str, float]]:

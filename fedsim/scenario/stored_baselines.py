@@ -15,7 +15,7 @@ ON_STORED_VALUES = "the baselines have stored values. If you have changed the ta
 ON_CHANGED_TASK = "the baselines were tuned for another task. Tune them again with baselines=all, or list some of them"
 # These keys do not change which values are best.
 _NOT_OF_TASK = ("name", "claim", "question", "seeds", "baselines", "record", "keep", "checkpoint", "engine", "short")
-_EFFORT = ("trials", "seeds", "per_seed")  # keys of `select`
+_EFFORT = ("trials", "seeds", "per_seed", "curves")  # keys of `select`
 
 
 class Stored(NamedTuple):

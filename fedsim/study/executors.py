@@ -13,10 +13,11 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import dataclass, field
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -26,7 +27,7 @@ from fedsim.files import user
 from fedsim.parallel.collectives import connected
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RunFolder
-from fedsim.study.pending import PAUSE_SECONDS, State, Until, claim, is_settled
+from fedsim.study.pending import PAUSE_SECONDS, Until, allow_further_attempt, is_settled, update_if_unlocked
 from fedsim.study.shipment import Shipment, shipped
 from fedsim.study.task import FORWARDED_VARIABLES, TASK_FILE, Task, advance, token_in
 from fedsim.system.locks import can_lock, is_abandoned
@@ -59,7 +60,7 @@ class Executor(Protocol):
 
 @dataclass(frozen=True)
 class Workers:
-    """An executor, and the largest number of tasks that it gets at once. By default, every run is a task."""
+    """An executor, and the largest number of tasks that it gets at once. By default, every run or search is a task."""
 
     executor: Executor
     jobs: int | None = None
@@ -82,19 +83,57 @@ class Workers:
             Stopped: this process has received SIGTERM. The tasks have been cancelled.
             RunError: the executor accepts no task, or two attempts in a row neither ended a run nor saved a checkpoint.
         """
-        if not runs:
-            return
-        waiting = list(runs)
-        # Failed runs are tried again, since the cause of their error may have been corrected.
-        for folder in waiting:
-            _update_if_unlocked(folder, if_status_in=("failed",), status="waiting")
-        objects = {
-            str(folder.resolve()): {name: vars(run.provided)[name] for name in run.objects}
-            for folder, run in runs.items()
-        }
+        work = Work(until, ended)
+        for folder in runs:
+            allow_further_attempt(folder)
+        work.add(runs)
+        self.complete(work)
+
+    def complete(self, work: Work) -> None:
+        """Submit tasks until none of the work is waiting. The errors are those of `play_all`."""
         message = "stopped by a signal; the tasks on the executor were cancelled"
-        with stopped_on_sigterm(message), shipped(waiting[0].parent, objects) as shipment:
-            _Batches(self, waiting, until, shipment, ended).submit_until_ended()
+        with stopped_on_sigterm(message), closing(_Batches(self, work)) as batches:
+            batches.submit_until_ended()
+
+
+class Work:
+    """The folders for which tasks are needed. Here, each is that of a run, but `handover.py` adds those of searches.
+
+    Attributes:
+        waiting: the folders that have neither ended nor reached the budget `until`, with what their worker needs.
+        has_script_objects: whether this includes Python objects of a script.
+        until: the budget at which runs pause, if any.
+        on_ended: called with the folder of each run that has ended.
+    """
+
+    def __init__(self, until: Until | None, on_ended: Callable[[Path], None]) -> None:
+        self.waiting: dict[Path, Any] = {}
+        self.has_script_objects = False
+        self.until = until
+        self.on_ended = on_ended
+
+    def add(self, runs: Mapping[Path, Scenario]) -> None:
+        """Let further runs wait."""
+        for folder, run in runs.items():
+            self.waiting[folder] = {name: vars(run.provided)[name] for name in run.objects}
+            self.has_script_objects |= bool(run.objects)
+
+    def runs_of(self, folder: Path) -> list[Path]:
+        """Return the runs that a task would simulate next for this folder."""
+        return [folder]
+
+    def recover(self, folder: Path) -> bool:
+        """Return whether a folder needs a task, because it has not ended, and no process has locked it.
+
+        If such a run is still marked as running, it has lost its worker, and is marked as interrupted.
+        """
+        return update_if_unlocked(folder, ("running",), status="interrupted")
+
+    def update(self) -> None:
+        """Remove the folders that have ended from `waiting`. Others may take their place."""
+        for folder in [folder for folder in self.waiting if is_settled_and_unlocked(folder, self.until)]:
+            del self.waiting[folder]
+            self.on_ended(folder)
 
 
 def slurm_executor(settings: Sequence[str], logs: Path) -> Executor:
@@ -129,43 +168,55 @@ def slurm_executor(settings: Sequence[str], logs: Path) -> Executor:
     return executor
 
 
-@dataclass
 class _Batches:
-    """Submits runs in batches of tasks. While a batch lasts, a task that returns without all results is replaced.
+    """Submits work in batches of tasks. While a batch lasts, a task that returns without all results is replaced."""
 
-    Attributes:
-        workers: the executor.
-        waiting: the runs that have neither ended nor reached the budget `until`.
-        until: the budget at which runs pause, if any.
-        shipment: the user's code and Python objects.
-        on_ended: called with the folder of each run that leaves `waiting`.
-        tasks: all tasks so far, by their tokens.
-    """
+    def __init__(self, workers: Workers, work: Work) -> None:
+        self.workers = workers
+        self.work = work
+        self.waiting = work.waiting
+        self._tasks: dict[str, _Submitted] = {}  # all tasks so far, by their tokens
+        self._shipments: dict[Shipment, ExitStack] = {}  # the files that tasks may still read, the newest last
+        self._shipped: set[Path] = set()  # the folders that the newest one serves
 
-    workers: Workers
-    waiting: list[Path]
-    until: Until | None
-    shipment: Shipment
-    on_ended: Callable[[Path], None]
-    tasks: dict[str, _Submitted] = field(default_factory=dict)
+    def close(self) -> None:
+        for files in self._shipments.values():
+            files.close()
 
     def submit_until_ended(self) -> None:
-        """Submit the waiting runs that no other command has locked, wait for them, and repeat until none is left."""
+        """Submit the waiting work that no other command has locked, wait for it, and repeat until none is left."""
         n_fruitless_batches = 0
         while self.waiting:
-            free = _recover_free_runs(self.waiting)
+            free = [*filter(self.work.recover, self.waiting)]
             if not free:
                 # Other processes hold the remaining runs, or have just ended them.
                 time.sleep(PAUSE_SECONDS)
-                self._report_ended_runs()
+                self.work.update()
                 continue
-            before = _checkpointed_seconds(self.waiting)
-            default_jobs = DEFAULT_JOBS if _is_of_submitit(self.workers.executor) else len(free)
-            self._wait_for(self._submit_when_possible(free, self.workers.jobs or default_jobs))
-            # An ended run removes a key from this dictionary, and a new checkpoint changes a value. Both are progress.
-            n_fruitless_batches = n_fruitless_batches + 1 if _checkpointed_seconds(self.waiting) == before else 0
+            before = self._progress(self.waiting)
+            self._wait_for(self._submit_when_possible(free, self._most_jobs))
+            n_fruitless_batches = n_fruitless_batches + 1 if self._progress(self.waiting) == before else 0
             if n_fruitless_batches == _MOST_FRUITLESS_ATTEMPTS:
                 raise self._give_up()
+
+    @property
+    def _most_jobs(self) -> int:
+        return self.workers.jobs or (DEFAULT_JOBS if _is_of_submitit(self.workers.executor) else sys.maxsize)
+
+    def _progress(self, folders: Iterable[Path]) -> dict[Path, dict[Path, float]]:
+        """Return a value for each folder that changes whenever one of its runs ends or saves a checkpoint."""
+        return {folder: _checkpointed_seconds(self.work.runs_of(folder)) for folder in folders}
+
+    def _shipment_for(self, folders: Sequence[Path]) -> Shipment:
+        """Return the user's code and Python objects for these folders. All waiting ones share one file."""
+        if not self._shipped.issuperset(folders):
+            objects = {str(folder.resolve()): needs for folder, needs in self.waiting.items()}
+            files = ExitStack()
+            shipment = files.enter_context(shipped(folders[0].parent, objects, self.work.has_script_objects))
+            self._shipments.pop(shipment, None)  # Empty shipments are equal.
+            self._shipments[shipment] = files
+            self._shipped = set(self.waiting)
+        return next(reversed(self._shipments))
 
     def _submit_when_possible(self, folders: Sequence[Path], jobs: int) -> list[_Submitted]:
         """Submit these runs in as many tasks as fit into the queue. If none does, wait until one has room."""
@@ -200,10 +251,12 @@ class _Batches:
     def _submit(self, folders: Sequence[Path], jobs: int) -> list[_Submitted]:
         """Clear the earlier errors of these runs, and submit them in at most `jobs` tasks."""
         # A run that was already tried may kill its worker again, and hold up the rest.
-        folders = sorted(folders, key=_was_tried)
-        for folder in folders:
-            _update_if_unlocked(folder, if_status_in=("interrupted", "failed"), error=None)
+        runs_of = {folder: self.work.runs_of(folder) for folder in folders}
+        folders = sorted(folders, key=lambda folder: any(map(_was_tried, runs_of[folder])))
+        for run in chain(*runs_of.values()):
+            update_if_unlocked(run, if_status_in=("interrupted", "failed"), error=None)
 
+        shipment = self._shipment_for(folders)
         shares = _shares_of_tasks(folders, min(jobs, len(folders)))
         paths = {folder: str(folder.resolve()) for folder in folders}
         environment = {name: os.environ[name] for name in FORWARDED_VARIABLES if name in os.environ}
@@ -215,8 +268,8 @@ class _Batches:
                 for share in shares:
                     names = tuple(paths[folder] for folder in share)
                     token = uuid.uuid4().hex
-                    task = Task(names, self.until, self.shipment, environment, __version__, self.workers._sweep, token)
-                    submitted.append(_Submitted(executor.submit(advance, task), share, token))
+                    task = Task(names, self.work.until, shipment, environment, __version__, self.workers._sweep, token)
+                    submitted.append(_Submitted(executor.submit(advance, task), share, token, shipment))
         except Exception as error:
             full_queue = _FULL_QUEUE.search(str(error))
             if not full_queue:
@@ -227,12 +280,13 @@ class _Batches:
             # Other executors keep the tasks that they have accepted. The next batch gets the remaining runs.
             if _is_of_submitit(executor) or not submitted:
                 raise _FullQueue(full_queue[0]) from error
-        self.tasks |= {task.token: task for task in submitted}
+        self._tasks |= {task.token: task for task in submitted}
         return submitted
 
     def _wait_for(self, active: list[_Submitted]) -> None:
         """Wait until all tasks of a batch have returned or all runs have ended. Cancel the tasks that remain."""
         returned: list[_Submitted] = []
+        seen = set(self.waiting)
         pause = PAUSE_SECONDS
         try:
             while active and self.waiting:
@@ -242,9 +296,12 @@ class _Batches:
                 returned += newly_returned
 
                 start = time.monotonic()
-                self._report_ended_runs()
+                self.work.update()
                 if active:
                     active += self._replace(returned)
+                    active += self._submit_new(seen, jobs=self._most_jobs - len(active) - len(returned))
+                for shipment in {*[*self._shipments][:-1]} - {task.shipment for task in active}:
+                    self._shipments.pop(shipment).close()
                 # The disk may be shared with a whole cluster, so at most about a tenth of the time is spent on it.
                 pause = max(PAUSE_SECONDS, 10 * (time.monotonic() - start))
         finally:
@@ -254,6 +311,17 @@ class _Batches:
                 if not task.wait(deadline):
                     task.cancel()
 
+    def _submit_new(self, seen: set[Path], jobs: int) -> list[_Submitted]:
+        """Submit the work that has appeared during a batch in at most `jobs` tasks, and add it to `seen`."""
+        with suppress(RunError):  # As for a replacement, the next batch deals with it.
+            if jobs > 0 and (
+                new := [folder for folder in self.waiting if folder not in seen and self.work.recover(folder)]
+            ):
+                tasks = self._submit(new, jobs)
+                seen.update(folder for task in tasks for folder in task.folders)
+                return tasks
+        return []
+
     def _replace(self, returned: list[_Submitted]) -> list[_Submitted]:
         """Submit the unfinished runs of the `returned` tasks again, and return the new tasks.
 
@@ -262,45 +330,42 @@ class _Batches:
         """
         waiting = set(self.waiting)
         unfinished = list(dict.fromkeys(folder for task in returned for folder in task.folders if folder in waiting))
-        seconds = _checkpointed_seconds(unfinished)
+        progress = self._progress(unfinished)
 
         def deserves_replacement(task: _Submitted) -> bool:
             if waiting.isdisjoint(task.folders):
                 return False
-            before = task.checkpoints
-            return before is None or any(seconds.get(folder) != before[folder] for folder in task.folders)
+            before = task.progress
+            return before is None or any(progress.get(folder) != before[folder] for folder in task.folders)
 
         returned[:] = filter(deserves_replacement, returned)
         replacements = []
         # An error, as from a full queue, must not end the active tasks. The next batch deals with it.
         with suppress(RunError):
             listed = {folder for task in returned for folder in task.folders}
-            free = _recover_free_runs([folder for folder in unfinished if folder in listed])
+            free = [folder for folder in unfinished if folder in listed and self.work.recover(folder)]
             free_set = set(free)
             n_returned = len(returned)
             returned[:] = [task for task in returned if free_set.isdisjoint(task.folders)]
             if free:
                 replacements = self._submit(free, jobs=n_returned - len(returned))
         for task in replacements:
-            task.checkpoints = seconds
+            task.progress = progress
         return replacements
-
-    def _report_ended_runs(self) -> None:
-        for folder in [folder for folder in self.waiting if _is_settled_and_unlocked(folder, self.until)]:
-            self.waiting.remove(folder)
-            self.on_ended(folder)
 
     def _give_up(self) -> RunError:
         """Mark the waiting runs whose tasks were lost as killed, each with its own reason. Return the error to raise.
 
         A task may list many runs. Its end only concerns the run that it was simulating, or else its first one.
         """
-        token_by_run = {folder: token_in(folder) for folder in self.waiting}
-        task_by_first_run = {task.folders[0]: task for task in self.tasks.values()}
+        runs = [run for folder in self.waiting for run in self.work.runs_of(folder)]
+        token_by_run = {folder: token_in(folder) for folder in runs}
+        tasks = [task for task in self._tasks.values() if task.folders[0] in self.waiting]
+        task_by_first_run = {run: task for task in tasks for run in self.work.runs_of(task.folders[0])[:1]}
         reasons = {}
-        for folder in self.waiting:
+        for folder in runs:
             facts = RunFolder(folder).read_run()
-            ended_in_run = self.tasks.get(token_by_run[folder])
+            ended_in_run = self._tasks.get(token_by_run[folder])
             first_task = task_by_first_run.get(folder)
             if facts["status"] in ("interrupted", "failed") and facts.get("error"):
                 reasons[folder] = facts["error"]
@@ -313,11 +378,11 @@ class _Batches:
                 continue
             # A run that no task has started stays waiting.
             statuses = ("running", "interrupted", "killed", *(["waiting"] if ended_in_run else []))
-            _update_if_unlocked(folder, statuses, status="killed", error=f"its task was lost ({reasons[folder]})")
+            update_if_unlocked(folder, statuses, status="killed", error=f"its task was lost ({reasons[folder]})")
 
-        example, reason = next(iter(reasons.items()), (self.waiting[0], "no task has reached it"))
+        example, reason = next(iter(reasons.items()), (runs[0], "no task has reached it"))
         return RunError(
-            f"{len(self.waiting)} runs made no progress in two attempts, such as {example.name}: {reason}\nThe others"
+            f"{len(runs)} runs made no progress in two attempts, such as {example.name}: {reason}\nThe others"
             " have ended. Repeat the sweep to try these again"
         )
 
@@ -335,16 +400,18 @@ class _Submitted:
     """A task on the executor.
 
     Attributes:
-        folders: its runs, in the order in which it tries them.
+        folders: its runs or searches, in the order in which it tries them.
         token: that of its `Task`.
-        checkpoints: for the replacement of another task, the `_checkpointed_seconds` at its submission.
+        shipment: that of its `Task`.
+        progress: for the replacement of another task, the progress of its folders at its submission.
         error: why the task was lost, or why its worker was unsuitable.
     """
 
-    def __init__(self, future: Any, folders: Sequence[Path], token: str) -> None:
+    def __init__(self, future: Any, folders: Sequence[Path], token: str, shipment: Shipment) -> None:
         self.folders = folders
         self.token = token
-        self.checkpoints: Mapping[Path, float] | None = None
+        self.shipment = shipment
+        self.progress: Mapping[Path, object] | None = None
         self.error = ""
         self._future = future
         # `result()` blocks if a future has no `done()`, and with submitit even for some seconds after a lost job.
@@ -395,33 +462,9 @@ def _was_tried(folder: Path) -> bool:
     return RunFolder(folder).read_run()["status"] != "waiting" or (folder / TASK_FILE).exists()
 
 
-def _is_settled_and_unlocked(folder: Path, until: Until | None) -> bool:
+def is_settled_and_unlocked(folder: Path, until: Until | None) -> bool:
     """Return whether a run has its result, and its worker has written its last file and released the lock."""
     return RunFolder(folder).read_run()["status"] != "running" and is_settled(folder, until) and is_abandoned(folder)
-
-
-def _recover_free_runs(folders: Sequence[Path]) -> list[Path]:
-    """Return the runs that have not ended, and that no process has locked.
-
-    If such a run is still marked as running, it has lost its worker, and is marked as interrupted.
-    """
-    return [folder for folder in folders if _update_if_unlocked(folder, ("running",), status="interrupted")]
-
-
-def _update_if_unlocked(folder: Path, if_status_in: Sequence[str], **facts: Any) -> bool:
-    """Write `facts` into the `run.json` of a free run, if its status is one of `if_status_in`.
-
-    A run is free if it has not ended, and no other process has locked it. Return whether it is free, even if its
-    status is another one and nothing was written.
-    """
-    with claim(folder) as state:
-        if state is not State.ACQUIRED:
-            return False
-        files = RunFolder(folder)
-        old_facts = files.read_run()
-        if old_facts["status"] in if_status_in:
-            files.write_run({**old_facts, **facts})
-        return True
 
 
 def _checkpointed_seconds(folders: Sequence[Path]) -> dict[Path, float]:

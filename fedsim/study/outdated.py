@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,20 +19,20 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 
-def reset_outdated_runs(runs: Sequence[Scenario], root: Path, known: Container[str] = ()) -> None:
+def reset_outdated_runs(runs: Sequence[Scenario], root: Path, current: Container[str] = ()) -> None:
     """Tell the user which files have changed since an earlier sweep in `root`, and remove outdated results.
 
-    Call this before the folders are written. It skips the `known` folders. There are two kinds of files:
+    Call this before the folders are written. `current` names the study's other runs. There are two kinds of files:
 
     - Files that the scenario names or imports are hashed into the name of a run's folder. After a change, the run gets
       a new folder, so nothing is removed.
     - Files that custom code loads in other ways are not in this hash. After a change, the run's results are removed.
     """
     # Only runs that use the user's files or code can be outdated.
-    new_runs = [run for run in runs if run.folder not in known and (run.files() or run.modules or run.needs_script)]
+    new_runs = [run for run in runs if run.files() or run.modules or run.needs_script]
     if not new_runs or not (root / STUDY).exists():
         return
-    facts_in_old_folders = _facts_of_replaced_runs(runs, root)
+    facts_in_old_folders = _facts_of_replaced_runs(runs, root, current)
     changed_files_by_run: list[Sequence[str]] = []
     for run in new_runs:
         folder = root / run.folder
@@ -41,9 +42,7 @@ def reset_outdated_runs(runs: Sequence[Scenario], root: Path, known: Container[s
             old_facts = facts_in_old_folders.get((run.variant, run.seed), {})
             changed_files = _changed_since(old_facts, run)
         else:
-            changed_files = _changed_loaded_files(run, folder)
-            if changed_files:
-                reset_run(run, folder)
+            changed_files = reset_if_outdated(run, folder)
         changed_files_by_run.append(changed_files)
     _announce_repeated_runs(changed_files_by_run)
     if any(run.privacy and files for run, files in zip(new_runs, changed_files_by_run, strict=True)):
@@ -58,17 +57,23 @@ def _announce_repeated_runs(changed_files_by_run: Sequence[Sequence[str]]) -> No
         say("repeat", f"{names} changed since the last sweep in this folder, so {n_repeated} runs are repeated")
 
 
-def _facts_of_replaced_runs(runs: Sequence[Scenario], root: Path) -> dict[tuple[Any, Any], Mapping[str, Any]]:
-    """Return the `run.json` of each earlier run in `root` whose folder none of `runs` uses, by (variant, seed)."""
-    current_folders = {run.folder for run in runs}
-    replaced = [run.facts for run in StudyResult(root).runs if run.folder.name not in current_folders]
+def _facts_of_replaced_runs(
+    runs: Sequence[Scenario], root: Path, current: Container[str]
+) -> dict[tuple[Any, Any], Mapping[str, Any]]:
+    """Return the `run.json` of each earlier run in `root` that the study no longer uses, by (variant, seed)."""
+    new = {run.folder for run in runs}
+    names = [name for name in StudyResult(root).facts["runs"] if name not in new and name not in current]
+    replaced = [RunFolder(root / name).read_run() for name in names]
     return {(facts["variant"], facts["seed"]): facts for facts in replaced}
 
 
-def _changed_loaded_files(run: Scenario, folder: Path) -> Sequence[str]:
-    """Return the files that the user's code has loaded in the run in `folder`, and that have changed since."""
-    hashes_of_loaded_files = RunFolder(folder).read_run().get("loaded", {})
-    return user_code.changed(hashes_of_loaded_files, run.base)
+def reset_if_outdated(run: Scenario, folder: Path) -> Sequence[str]:
+    """Remove the results in `folder` if files that the user's code has loaded for them have changed. Return these."""
+    files = RunFolder(folder)
+    changed = user_code.changed(files.read_run().get("loaded", {}), run.base) if files.has_run else []
+    if changed:
+        reset_run(run, folder)
+    return changed
 
 
 def _changed_since(facts: Mapping[str, Any], run: Scenario) -> list[str]:
@@ -88,13 +93,13 @@ def _changed_since(facts: Mapping[str, Any], run: Scenario) -> list[str]:
 def file_guard(runs: Sequence[Scenario]) -> Callable[[], None]:
     """Return a function that raises `Unavailable` if a file of these runs has changed since this call.
 
-    A search reads its scenario for every generation, and would otherwise compare cells on different data.
+    A search hashes these files for every cell, and would otherwise compare cells on different data.
     """
     paths = {path for run in runs for path in run.files().values()}
     hashes = {str(path.absolute()): user_code.hash_of(path) for path in paths}
+    return partial(_refuse_changed, hashes)
 
-    def check() -> None:
-        if files := user_code.changed(hashes, Path()):
-            raise Unavailable(f"{few(files)}: changed or missing since the search started. Repeat the command")
 
-    return check
+def _refuse_changed(hashes: Mapping[str, str]) -> None:
+    if files := user_code.changed(hashes, Path()):
+        raise Unavailable(f"{few(files)}: changed or missing since the search started. Repeat the command")

@@ -10,7 +10,7 @@ import math
 import shutil
 import time
 from collections import OrderedDict
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from enum import IntEnum
@@ -254,6 +254,29 @@ def _was_observed_at(folder: Path, until: Until | None) -> bool:
     return has_reached(run.summary()["last"], run.facts["topology"]["n"], until)
 
 
+def update_if_unlocked(folder: Path, if_status_in: Sequence[str], **facts: Any) -> bool:
+    """Write `facts` into the `run.json` of a free run, if its status is one of `if_status_in`.
+
+    A run is free if it has not ended, and no other process has locked it. Return whether it is free, even if its
+    status is another one and nothing was written.
+    """
+    with claim(folder) as state:
+        if state is not State.ACQUIRED:
+            return False
+        files = RunFolder(folder)
+        old_facts = files.read_run()
+        if old_facts["status"] in if_status_in:
+            files.write_run({**old_facts, **facts})
+        return True
+
+
+def allow_further_attempt(folder: Path) -> None:
+    """Clear the error that an earlier command has left in a run, since its cause may have been corrected."""
+    if RunFolder(folder).read_run()["status"] in ("failed", "interrupted"):
+        update_if_unlocked(folder, ("failed",), status="waiting")
+        update_if_unlocked(folder, ("interrupted",), error=None)
+
+
 def prune(folder: Path, until: Until) -> None:
     """Mark a run as stopped early by a search at the budget `until`, and remove its checkpoints.
 
@@ -342,6 +365,7 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
         warnings=tuple(facts.get("warnings", ())),
         reported_as=facts.get("reported_as", {}),
         is_tuning=facts.get("is_tuning", False),
+        curves=facts.get("curves", "all"),
         tuned_on=facts.get("tuned_on", ""),
         budget=budget_of(run),
         # The default weights of the nodes depend on all variants. They are usually saved in the section `problem`, but

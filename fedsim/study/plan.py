@@ -17,7 +17,8 @@ from fedsim.errors import InputError, Unsupported, few, printable
 from fedsim.parallel.collectives import connected
 from fedsim.results.comparison.question import Question
 from fedsim.results.result import STUDY, StudyResult
-from fedsim.runtime.build import prepare, prepare_problem, trim
+from fedsim.runtime.build import prepare, prepare_problem
+from fedsim.runtime.object_cache import trim
 from fedsim.runtime.previews.rehearsal import rehearse
 from fedsim.runtime.setting import RunSetting
 from fedsim.scenario.baselines import by_reason, reason_without_location, refuse_left_out, scales_as_facts
@@ -51,18 +52,18 @@ _MOST_LISTED_VALUES = 6  # values of an axis that the plan shows
 _ASSUMED_CONDITION_NUMBER = 10_000  # L / mu for the search spaces of a problem without a positive mu
 
 
-def fitted_to_problem(study: Study, folder: Path | None = None) -> Study:
+def fitted_to_problem(study: Study, folder: Path | None = None, shared: dict[str, Any] | None = None) -> Study:
     """Return the study with search spaces that fit its problem, and without the baselines that do not apply.
 
     A baseline is a variant that fedsim adds for comparison. A black box is only queried for its scale if the study is
-    about to run in a `folder`.
+    about to run in a `folder`. The cache `shared` keeps the problems for the runs.
 
     Raises:
         InputError: the problem cannot be built, no variant remains, or a baseline named by the user does not apply.
     """
     if not study.baselines or "survey" in study.source:  # A study with a survey has been fitted already.
         return study
-    object_cache: dict[str, Any] = {}
+    object_cache = {} if shared is None else shared
     scales = {}
     boxes: dict[str | None, Problem] = {}
     for variant, run in _first_runs(study).items():
@@ -89,9 +90,11 @@ def fitted_to_problem(study: Study, folder: Path | None = None) -> Study:
             left_out[variant] = reason
     has_remaining_variants = any(variant not in left_out for variant in with_spaces.axes)
     refuse_left_out(study.baselines["asked"], left_out, has_remaining_variants)
-    fitted = reloaded()
+    fitted = with_spaces if left_out == study.baselines["left_out"] else reloaded()
     if not boxes.keys() - left_out.keys():
         return fitted
+
+    object_cache.clear()  # A black box may remember its queries.
 
     # Queries may be expensive, so they are only made for search spaces that depend on L.
     with_other_L = reloaded(dict.fromkeys(boxes.keys() - left_out.keys(), 1000 * Scales.L))

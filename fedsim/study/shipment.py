@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import pickle
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,7 +15,7 @@ from fedsim.components import user_code
 from fedsim.errors import InputError, RunError
 from fedsim.files import whole
 
-Objects = Mapping[str, Mapping[str, Any]]  # the objects that replace sections, by the folder of their run
+Objects = Mapping[str, Any]  # by folder: the objects that replace sections of a run, or the assignment of a search
 
 
 @dataclass(frozen=True)
@@ -24,10 +24,13 @@ class Shipment:
 
     file: str = ""
     sha256: str = ""
+    has_script_objects: bool = False
 
     @contextmanager
-    def opened(self) -> Iterator[Objects]:
+    def opened(self, earlier: Objects | None = None) -> Iterator[Objects]:
         """Yield the shipped objects. In this context, the user's files are loaded with the text that the sender read.
+
+        If this process has opened the shipment before, it may pass the `earlier` objects, to get the same ones.
 
         Raises:
             OSError: the file cannot be read.
@@ -36,7 +39,7 @@ class Shipment:
         # The objects have a second layer of pickling, because they can only be loaded once the code is in place.
         sources, pickled_objects = pickle.loads(self._verified_content()) if self.file else ({}, b"")
         with user_code.pinned_as(sources):
-            yield pickle.loads(pickled_objects) if pickled_objects else {}
+            yield earlier or (pickle.loads(pickled_objects) if pickled_objects else {})
 
     def _verified_content(self) -> bytes:
         content = Path(self.file).read_bytes()
@@ -46,15 +49,16 @@ class Shipment:
 
 
 @contextmanager
-def shipped(folder: Path, objects: Objects) -> Iterator[Shipment]:
+def shipped(folder: Path, objects: Objects, are_of_script: bool = False) -> Iterator[Shipment]:
     """Write the user's code and objects into one file for all processes, and remove the file after this context.
 
-    The code is pinned: each source file is read only once, so that all processes run the same text.
+    The code is pinned: each source file is read only once, so that all processes run the same text. Objects that
+    `are_of_script` are written with the code of their classes.
 
     Raises:
         InputError: the objects cannot be written.
     """
-    code, pickled_objects = _code_and_pickled_objects(objects)
+    code, pickled_objects = _code_and_pickled_objects(objects, _pickled if are_of_script else pickle.dumps)
     if not code and not pickled_objects:
         yield Shipment()
         return
@@ -62,7 +66,7 @@ def shipped(folder: Path, objects: Objects) -> Iterator[Shipment]:
     file = folder.resolve() / f".shipment-{uuid.uuid4().hex}"
     with whole(file) as written:  # The file only appears when it is complete.
         written.write(content)
-    shipment = Shipment(str(file), hashlib.sha256(content).hexdigest())
+    shipment = Shipment(str(file), hashlib.sha256(content).hexdigest(), are_of_script)
     del code, pickled_objects, content  # The objects may be large.
     try:
         yield shipment
@@ -70,10 +74,10 @@ def shipped(folder: Path, objects: Objects) -> Iterator[Shipment]:
         file.unlink(missing_ok=True)
 
 
-def _code_and_pickled_objects(objects: Objects) -> tuple[user_code.Sources, bytes]:
+def _code_and_pickled_objects(objects: Objects, dumps: Callable[[Objects], bytes]) -> tuple[user_code.Sources, bytes]:
     """Return the texts of the user's files that this command has read, and the pickled objects (empty if none)."""
     with user_code.pinning() as sources:
-        pickled_objects = _pickled(objects) if any(objects.values()) else b""
+        pickled_objects = dumps(objects) if any(objects.values()) else b""
         # The texts are copied after the pickling, which may read further files.
         return dict(sources), pickled_objects
 

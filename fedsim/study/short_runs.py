@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.parallel.machine import COMPILATION, free_cores
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RunFolder
-from fedsim.runtime.build import trim
+from fedsim.runtime.object_cache import trim
 from fedsim.runtime.shutdown import NotShort
 from fedsim.study.forks import may_fork
 from fedsim.study.pending import State, Until, is_settled

@@ -6,7 +6,7 @@ Only rank 0 calls these functions. Each of them locks the study's folder, becaus
 from __future__ import annotations
 
 from collections.abc import Container, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -20,7 +20,7 @@ from fedsim.results.result import STUDY, TUNING, Result, StudyResult
 from fedsim.scenario.grid import UNSETTLED_CAVEAT, Choices, Range, as_written, count_values
 from fedsim.study.earlier_versions import keep_earlier_study, notes_on_earlier_studies
 from fedsim.study.folder import refuse_results, write_study_digest
-from fedsim.study.outdated import reset_outdated_runs
+from fedsim.study.outdated import file_guard, reset_if_outdated, reset_outdated_runs
 from fedsim.study.pending import write_pending_run
 from fedsim.study.plan import say, study_notes
 from fedsim.system.locks import alone, can_lock
@@ -31,26 +31,48 @@ if TYPE_CHECKING:
     from fedsim.scenario.tunings import Tuning
 
 
-def create_folders(study: Study, root: Path, known: Container[str] = ()) -> None:
+class TrialList:
+    """Creates the tuning runs that the searches of one command propose, and lists them in the study of the tuning.
+
+    Attributes:
+        refuse_changed_files: raises an error if a file of the scenario has changed since the command started.
+    """
+
+    def __init__(self, study: Study, root: Path) -> None:
+        self.refuse_changed_files = file_guard(study.runs)
+        self._study = study
+        self._root = root
+        self._created: set[str] = set()
+
+    def update(self, runs: Sequence[Scenario], names: Sequence[str]) -> None:
+        """Create those of the `runs` that are new. `names` are all tuning runs so far."""
+        self.refuse_changed_files()
+        create_folders(replace(self._study, tuning=tuple(runs)), self._root, self._created, names)
+        self._created.update(run.folder for run in runs)
+
+
+def create_folders(study: Study, root: Path, known: Container[str] = (), trials: Sequence[str] = ()) -> None:
     """Create the folder of every run, and then the study's file, so that the file only names existing folders.
 
     With `select`, these are the tuning runs, which form a study of their own in a subfolder. They get rows in its table
-    instead of folders. `known` has the names of those that this command has created already.
+    instead of folders. `known` has the names of those that this command has created already. If the tuning
+    has further runs that exist already, `trials` has the names of all.
     """
     root.mkdir(parents=True, exist_ok=True)
     with alone(root):
         if not study.is_sweep:
             # Another command may have started in this folder since it was chosen.
             refuse_results(root)
-        is_replaced = not known and keep_earlier_study(root, {run.folder for run in (*study.tuning, *study.runs)})
+        trials = trials or [run.folder for run in study.tuning]
+        is_replaced = not known and keep_earlier_study(root, {*trials, *(run.folder for run in study.runs)})
         if not study.select:
             _write_pending_runs(study.runs, root, keep=study.is_sweep)
             _write_study(study, root, study.runs, choices={})
             return
 
         (root / TUNING).mkdir(exist_ok=True)
-        _write_pending_runs(study.tuning, root / TUNING, known=known)
-        facts = {"name": f"{study.name}, tuning", "claim": "", "runs": [run.folder for run in study.tuning]}
+        _write_pending_runs([run for run in study.tuning if run.folder not in known], root / TUNING, current={*trials})
+        facts = {"name": f"{study.name}, tuning", "claim": "", "runs": [*trials]}
         if study.reported:
             facts["reported"] = study.reported
         write_facts(root / TUNING / STUDY, {**facts, "sweep": {"axes": _axes_as_written(study)}})
@@ -62,6 +84,14 @@ def create_folders(study: Study, root: Path, known: Container[str] = ()) -> None
             _write_study(study, root, runs=[], choices={})
 
 
+def add_trials(runs: Sequence[Scenario], root: Path) -> None:
+    """Create tuning runs in an existing study, without listing them."""
+    with alone(root):
+        for run in runs:
+            reset_if_outdated(run, root / TUNING / run.folder)
+        _write_missing_runs(runs, root / TUNING, keep=True)
+
+
 def write_selection(study: Study, root: Path, runs: Sequence[Scenario], choices: Mapping[Tuning, Choice]) -> None:
     """Create the folders of the selected `runs`, and record the choices of the tuning."""
     with alone(root):
@@ -69,13 +99,13 @@ def write_selection(study: Study, root: Path, runs: Sequence[Scenario], choices:
         _write_study(study, root, runs, choices)
 
 
-def write_digests(root: Path, tuning: Sequence[Scenario] = ()) -> None:
-    """Write the hash of a study's results, and first that of its tuning runs, if any."""
+def write_digests(root: Path, tuning: Sequence[str] = ()) -> None:
+    """Write the hash of a study's results, and first that of its tuning runs, which have these names."""
     with alone(root):
         if tuning:
             write_study_digest(StudyResult(root / TUNING))
         study = StudyResult(root)
-        unreported = [root / TUNING / run.folder for run in tuning]
+        unreported = [root / TUNING / name for name in tuning]
         # The runs that further tunings have replaced were shown before, and so have spent privacy, too.
         retuned = [name for name, origin in study.facts.get("tuned", {}).items() if origin["per_seed"]]
         if privacy := {run.variant: run.settings.get("privacy") for run in study.runs if run.variant in retuned}:
@@ -86,16 +116,21 @@ def write_digests(root: Path, tuning: Sequence[Scenario] = ()) -> None:
         write_study_digest(study, unreported)
 
 
-def _write_pending_runs(runs: Sequence[Scenario], root: Path, keep: bool = True, known: Container[str] = ()) -> None:
+def _write_pending_runs(runs: Sequence[Scenario], root: Path, keep: bool = True, current: Container[str] = ()) -> None:
     """Create the folders of runs. If `keep` is true, folders that exist already keep their results.
 
-    Sweeps can keep results, because the name of each folder has a hash of the run's settings.
+    Sweeps can keep results, because the name of each folder has a hash of the run's settings. `current` names the
+    study's other runs.
     """
     if keep:
         # The hash misses further files that custom code loads while it runs. Reset the runs in which these changed.
-        reset_outdated_runs(runs, root, known)
+        reset_outdated_runs(runs, root, current)
+    _write_missing_runs(runs, root, keep)
+
+
+def _write_missing_runs(runs: Sequence[Scenario], root: Path, keep: bool) -> None:
     new_trials = []
-    for run in (run for run in runs if run.folder not in known):
+    for run in runs:
         folder = root / run.folder
         has_facts = (folder / RUN).exists()
         if keep and ((folder / SCENARIO).exists() if has_facts else RunFolder(folder).is_in_table):

@@ -15,6 +15,7 @@ from fedsim.results.comparison.curves import is_maximised
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tuning import score_of, shown_value
 from fedsim.results.result import TUNING, Result
+from fedsim.study.lean_trials import CurveAdvice
 
 if TYPE_CHECKING:
     from fedsim.runtime.play import Progress
@@ -29,6 +30,7 @@ class SweepProgress:
     def __init__(self, progress: Progress | None, study: Study, root: Path) -> None:
         self._progress = progress if connected().rank == 0 else None
         self._study = study
+        self._root = root
         # The display shows the best cells of each variant's first tuning.
         self._first_seeds = {seed for tuning in study.tunings if not tuning.number for seed in tuning.seeds}
         competing = [run for run in study.tuning if run.seed in self._first_seeds] or study.runs
@@ -39,20 +41,27 @@ class SweepProgress:
         self._n_seeds_of_search = max(self._n_seeds_by_title.values(), default=0)
 
         self._tuning_seeds = {run.seed for run in study.tuning}
-        self._total = len(study.runs)
+        self._total = self._n_reported = len(study.runs)
+        self._advice = None
         if study.select:
             n_trials = sum(
                 study.select.n_cells_tried(study.axes[each.variant]) * len(each.seeds) for each in study.tunings
             )
-            self._total = n_trials + count_final_runs(study)
+            self._n_reported = count_final_runs(study)
+            self._total = n_trials + self._n_reported
+            self._advice = CurveAdvice(study.select, root / TUNING) if connected().rank == 0 else None
 
         # Without `select`, the first run with results supplies a default metric.
         self._question = Question.of(study.select) if study.select else None
         self._status_by_folder: dict[Path, str] = {}
         self._runs_by_title: dict[str, list[Result]] = {}  # of the cells whose seeds have not all ended
         self._best_by_variant: dict[str, tuple[list[float], dict[str, Any]]] = {}  # score and cell
+        self._seen_trials: set[tuple[str, int]] = set()  # titles and seeds
+
+    def start(self) -> None:
+        """Tell the hook that the runs are about to start."""
         if start := getattr(self._progress, "start", None):
-            start(DISPLAY, {"runs": self._total, "folder": root})
+            start(DISPLAY, {"runs": self._total, "folder": self._root})
 
     def reduce_total(self, n_unused_cells: int) -> None:
         """Lower the expected number of runs, because a search has converged without trying all its cells."""
@@ -60,12 +69,18 @@ class SweepProgress:
 
     def __call__(self, folder: Path) -> None:
         run = Result(folder)
+        is_tuning = run.folder.parent.name == TUNING
+        if self._advice and is_tuning:
+            self._advice.add(run, self._total - self._n_reported, self._n_reported)
         if not self._progress or folder in self._status_by_folder or run.status in ("waiting", "interrupted"):
             return
         self._status_by_folder[folder] = run.status
         # With `select`, only the tuning runs compete. The others repeat the selected cells on new seeds.
-        is_tuning = run.folder.parent.name == TUNING
-        if is_tuning and run.seed not in self._tuning_seeds:  # It confirms a cell, which was not foreseen.
+        is_repetition = (run.variant, run.seed) in self._seen_trials
+        if is_tuning:
+            self._seen_trials.add((run.variant, run.seed))
+        # Confirmations and repetitions of a cell were not foreseen.
+        if is_tuning and (is_repetition or run.seed not in self._tuning_seeds):
             self._total += 1
         elif run.status != "pruned" and (not self._study.select or run.seed in self._first_seeds):
             self._compare_with_best(run)

@@ -1,4 +1,4 @@
-"""The task that an executor's worker receives: some runs of a sweep, which it simulates one after another."""
+"""The task that an executor's worker receives: some runs or searches of a sweep, which it does one after another."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ import signal
 import threading
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fedsim import __version__
 from fedsim.components.trust import RESTRICTIONS_VARIABLE
@@ -18,10 +19,14 @@ from fedsim.errors import Stopped
 from fedsim.parallel.machine import prepare
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RunFolder
-from fedsim.runtime.build import trim
+from fedsim.runtime.object_cache import RECENT_OBJECTS, trim
 from fedsim.runtime.user_hooks import HOOKS_ENV_VARIABLE
 from fedsim.study.pending import State, Until, claim, simulate_claimed
-from fedsim.study.shipment import Shipment
+from fedsim.study.search_task import REPORT, Assignment, carry
+from fedsim.study.shipment import Objects, Shipment
+
+if TYPE_CHECKING:
+    from fedsim.scenario.scenario import Scenario
 
 # This file in a run's folder has the token of the task that simulates the run. It stays if the task ends meanwhile.
 TASK_FILE = ".task"
@@ -29,18 +34,28 @@ TASK_FILE = ".task"
 FORWARDED_VARIABLES = (HOOKS_ENV_VARIABLE, RESTRICTIONS_VARIABLE)
 # Runs share global random generators, so the threads of one worker take turns.
 _ONE_AT_A_TIME = threading.Lock()
-# The problems, topologies and rates that a worker keeps for the next tasks of a sweep, by the sweep's token.
-_cache_by_sweep: dict[str, dict[str, Any]] = {}
+
+
+@dataclass
+class _Kept:
+    """What a worker keeps for the next tasks of a sweep: the objects of the last shipment, and those it has built."""
+
+    shipment: Shipment = field(default_factory=Shipment)
+    shipped: Objects | None = None
+    object_cache: dict[str, Any] = field(default_factory=dict)
+
+
+_kept_by_sweep: dict[str, _Kept] = {}
 
 
 @dataclass(frozen=True)
 class Task:
-    """The runs that a worker tries one after another. It skips those that other workers have taken.
+    """The runs or searches that a worker tries one after another. It skips those that other workers have taken.
 
     Attributes:
-        folders: absolute paths of the runs.
+        folders: absolute paths of the runs, or of the temporary folders of the searches.
         until: the budget at which runs pause, if any.
-        shipment: the user's code, and the Python objects of the runs.
+        shipment: the user's code, and the Python objects of the runs or the assignments of the searches.
         environment: the variables with the hooks that the command has named, and the code that a copied folder may run.
         version: the version of fedsim that has submitted the task.
         sweep: distinguishes sweeps, between which files may have changed.
@@ -60,7 +75,8 @@ def advance(task: Task) -> str:
     """Simulate the runs of a task in this worker. Return the reason if this worker is unsuitable, or an empty text."""
     if task.version != __version__:
         return f"a worker on {platform.node()} has fedsim {__version__}. Install {task.version} there"
-    if not RunFolder(Path(task.folders[0])).has_run:
+    first = Path(task.folders[0])
+    if not (RunFolder(first).has_run or (first / REPORT).exists()):
         return f"a worker on {platform.node()} cannot read {task.folders[0]}. Choose a folder on a shared disk"
     with _ONE_AT_A_TIME, suppress(Stopped), stopped_on_sigterm("stopped"):
         # submitit announces the time limit with SIGUSR2. As SIGTERM, it makes the run save a checkpoint and stop.
@@ -72,30 +88,49 @@ def advance(task: Task) -> str:
             os.environ.pop(name, None)
         os.environ.update(task.environment)
         prepare()
-        if task.sweep not in _cache_by_sweep:
-            _cache_by_sweep.clear()
-        object_cache = _cache_by_sweep.setdefault(task.sweep, {})
+        if task.sweep not in _kept_by_sweep:
+            _kept_by_sweep.clear()
+        kept = _kept_by_sweep.setdefault(task.sweep, _Kept())
+        if kept.shipment != task.shipment:
+            if kept.shipment.has_script_objects:  # The new shipment has other copies of them.
+                kept.object_cache.clear()
+            kept.shipment, kept.shipped = task.shipment, None
 
-        with task.shipment.opened() as objects_by_folder:
+        with task.shipment.opened(kept.shipped) as kept.shipped:
             for folder in task.folders:
-                _simulate(Path(folder), objects_by_folder.get(folder, {}), object_cache, task)
+                needs = kept.shipped.get(folder, {})
+                simulate = partial(_simulate, task, kept.object_cache)
+                if isinstance(needs, Assignment):
+                    carry(Path(folder), needs, simulate)
+                else:
+                    simulate(Path(folder), objects=needs)
     return ""
 
 
-def _simulate(folder: Path, objects: Mapping[str, Any], object_cache: dict[str, Any], task: Task) -> None:
-    """Simulate the run in `folder` with the script's Python `objects`, unless it has already recorded an error."""
-    trim(object_cache)
+def _simulate(
+    task: Task,
+    object_cache: dict[str, Any],
+    folder: Path,
+    scenario: Scenario | None = None,
+    objects: Mapping[str, Any] | None = None,
+) -> State | None:
+    """Simulate a run, and return the outcome of locking it. If it has already recorded an error, only return None.
+
+    Without its `scenario`, it is read from its folder, and gets the script's Python `objects`.
+    """
+    # The objects of a script stay in memory anyway, so problems that are built from them only stay if they are small.
+    trim(object_cache, n_recent=0 if task.shipment.has_script_objects else RECENT_OBJECTS)
     facts = RunFolder(folder).read_run()
     if facts["status"] in ("failed", "interrupted") and facts.get("error"):
         # Other tasks may list this run, too, and would all repeat it. The submitting process decides on a retry.
-        return
+        return None
     with claim(folder, task.until) as state:
         if state is State.ACQUIRED:
             with suppress(OSError):  # The run itself reports a full disk.
                 (folder / TASK_FILE).write_text(task.token, encoding="utf-8")
-            # The cache identifies objects by address, which a later task may reuse. So runs with objects bypass it.
-            simulate_claimed(folder, shared={} if objects else object_cache, until=task.until, objects=objects)
+            simulate_claimed(folder, scenario, object_cache, until=task.until, objects=objects)
             (folder / TASK_FILE).unlink(missing_ok=True)
+    return state
 
 
 def token_in(folder: Path) -> str:

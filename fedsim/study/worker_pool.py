@@ -21,7 +21,7 @@ from fedsim.parallel.machine import free_cores, prepare, visible_gpus
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RunFolder
 from fedsim.results.result import Result
-from fedsim.runtime.build import trim
+from fedsim.runtime.object_cache import trim
 from fedsim.study.forks import Fork, may_fork
 from fedsim.study.pending import State, Until, Waiting, claim, is_settled
 from fedsim.study.shipment import Shipment, shipped
@@ -258,7 +258,7 @@ class _Request(NamedTuple):
     folder: str
     until: Any  # None, or a cost and its amount at which the run pauses
     similar_folders: list[str]  # the runs that the worker may compute together
-    code_file_and_hash: Sequence[str]  # the user's code
+    shipment: Sequence[Any]  # the fields of the `Shipment` with the user's code
 
 
 class _Answer(NamedTuple):
@@ -304,7 +304,7 @@ def main() -> None:
             family = Family(request.similar_folders, cached_objects)
         until = request.until and tuple(request.until)  # JSON has turned it into a list.
         try:
-            with Shipment(*request.code_file_and_hash).opened():
+            with Shipment(*request.shipment).opened():
                 state = family.simulate(request.folder, until)
         except Stopped:
             return

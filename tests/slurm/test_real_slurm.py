@@ -186,6 +186,32 @@ def test_a_sweep_on_slurm_survives_a_preemption_a_time_limit_and_a_cancellation(
     assert_plain_digests()
 
 
+def test_an_open_search_survives_the_cancellation_of_its_job():
+    """The search has two jobs and the reported run a third. Cells, selection and digests are those of one process."""
+    search = {"sweep": {"algorithm.eta": {"around": 0.01}}, "select": STUDY["select"] | {"trials": 6}}
+    Path("study.yaml").write_text(json.dumps(STUDY | search))
+    with subprocess.Popen(f"fedsim sweep {SLOW_STUDY} --on slurm".split()) as sweep:
+        try:
+            job = wait_for_observation()
+            while (first := fedsim.load("out").tuning.runs[0]).status != "finished":
+                wait_for_observation()
+            shell(f"scancel {job}")
+            wait_for_end_of(job)
+            assert wait_for_observation() != job
+            Path("finish").touch()
+            assert sweep.wait(600) == 0
+        finally:
+            sweep.terminate()
+    study, plain = fedsim.load("out"), fedsim.sweep("study.yaml", folder="plain")
+    assert study.tuning.runs[0].facts == first.facts
+    assert len([*Path("out/slurm").glob("*_submitted.pkl")]) == 3
+    results = [
+        ([(run.facts["cell"], run.digest) for run in each.cells], each.facts["select"]["choices"], each.digest)
+        for each in (study, plain)
+    ]
+    assert results[0] == results[1]
+
+
 def test_a_study_finishes_under_a_limit_of_submitted_jobs():
     """The script for arrays submits nothing, and names the command that does the work in fewer jobs."""
     shell("sacctmgr --immediate modify user root set MaxSubmitJobs=2")

@@ -8,6 +8,7 @@ import pytest
 
 import fedsim
 from fedsim.results.versions import version_of
+from fedsim.runtime.play import play
 from fedsim.study import driver
 
 FORMATS = Path(__file__).parents[1] / "results/formats"
@@ -29,6 +30,33 @@ def test_resume_changes_no_file_of_a_finished_study(tmp_path, name):
     before = files_in(folder)
     assert fedsim.resume(folder).digest == fedsim.load(FORMATS / name).digest
     assert files_in(folder) == before
+
+
+@pytest.mark.slow
+def test_resume_only_retries_the_failed_tuning_cell_of_this_version(tmp_path, monkeypatch, capsys):
+    """The failed step is the best one. For the study of another version, a note names the command that retries it."""
+    grid = {
+        "topology": {"kind": "ring", "n": 4},
+        "problem": {"kind": "quadratic", "curvatures": [[1]] * 4, "centres": [[1]] * 4},
+        "algorithm": {"kind": "decentralized_sgd"},
+        "schedule": {"horizon": 3},
+        "sweep": {"algorithm.eta": [0.1, 0.5]},
+        "select": {"metric": "distance"},
+    }
+
+    def failing(prepared, *arguments, **options):
+        assert prepared.algorithm.eta != 0.5
+        return play(prepared, *arguments, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("fedsim.study.single_run.play", failing)
+        fedsim.run(grid, folder=tmp_path)
+        before = files_in(tmp_path)
+        patch.setattr("fedsim.study.earlier_versions.__version__", "99.0.0")
+        assert fedsim.resume(tmp_path).runs[0].settings["algorithm"]["eta"] == 0.1
+    assert files_in(tmp_path) == before
+    assert "run `fedsim sweep SCENARIO --folder" in " ".join(capsys.readouterr().err.split())
+    assert fedsim.resume(tmp_path).runs[0].settings["algorithm"]["eta"] == 0.5
 
 
 def refuse(*_, **__):

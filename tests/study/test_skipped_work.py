@@ -109,12 +109,15 @@ def test_a_finalist_gains_nothing_from_the_observation_at_its_limit(tmp_path, co
     study = load_study(task, cells={"extra": [{"algorithm.eta": 0.5}, {"algorithm.eta": 0.24}]})
 
     def simulate(runs):
-        for run in runs:
-            run_one(run, tmp_path / run.folder)
+        return [run_one(run, tmp_path / run.folder) for run in runs]
 
+    def race():
+        unbeaten.extend((yield from open_search._race(Question.of(study.select), study.tuning, 1, tmp_path, simulate)))
+
+    unbeaten = []
     simulate(study.tuning[:1])
     with mock.patch.object(open_search, "spare_cost", return_value=15):
-        unbeaten = open_search._race(Question.of(study.select), [study.tuning], 1, tmp_path, simulate)
+        list(race())
     assert [fedsim.load(tmp_path / run.folder).last("round") for run in unbeaten] == [10, 20]
 
 

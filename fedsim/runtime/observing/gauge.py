@@ -202,6 +202,15 @@ def observations(p: Prepared, runner: Runner) -> Iterator[dict[str, Any]]:
     runner.finish()
 
 
+def optional_curves(p: Prepared, observer: Observer) -> list[str]:
+    """Return the metrics whose values between the start and the end of a tuning run decide nothing but a tie."""
+    scenario = p.scenario
+    needed = {*(scenario.stop or {}), (scenario.keep or {}).get("best")}
+    if scenario.curves == "deciding" or not p.is_repeatable:  # A tie needs this curve, or a repetition with it.
+        needed.add(scenario.tuned_on)
+    return [name for name in observer.names if name not in needed]
+
+
 def observer_of(p: Prepared) -> Observer:
     """Return the observer of a run.
 
@@ -242,7 +251,10 @@ def observer_of(p: Prepared) -> Observer:
         # A selection reads the curve of an error to break ties by speed, but only the last value of a score.
         deciding = [*(scenario.stop or {}), best or "", "" if score_in(scenario.tuned_on) else scenario.tuned_on]
         intervals = record.get("intervals") or {}
-        observer.times = MetricTimes(observer.names, intervals, float(record.get("every", 1.0)), deciding)
+        without_curve = [] if scenario.curves == "all" else optional_curves(p, observer)
+        observer.times = MetricTimes(
+            observer.names, intervals, float(record.get("every", 1.0)), deciding, without_curve
+        )
 
     recorded = [*observer.names, *COUNTS, "seconds", p.kind.time_column]
     if p.setting.privacy:

@@ -41,12 +41,18 @@ class MetricTimes:
         intervals: rounds or units of time between two values of a metric.
         every: rounds or units of time between two observations.
         deciding: the metrics that the run needs at every observation, so that the interval `*` leaves them out.
+        without_curve: the metrics that only the first and the last observation have, whatever their intervals.
     """
 
     has_advised = False  # A study needs the advice only once.
 
     def __init__(
-        self, names: Sequence[str], intervals: Mapping[str, float], every: float, deciding: Collection[str] = ()
+        self,
+        names: Sequence[str],
+        intervals: Mapping[str, float],
+        every: float,
+        deciding: Collection[str] = (),
+        without_curve: Collection[str] = (),
     ) -> None:
         """Check the `intervals`, and find that of each recorded metric. `every` is the interval of observations."""
         # A key of `intervals` may apply to several metrics: `loss` also sets the interval of `loss.worst`.
@@ -62,8 +68,11 @@ class MetricTimes:
                 )
             if interval < every:
                 raise InputError(f"record.intervals: got {interval:g} for {key}. Use at least record.every, {every:g}")
-        self._intervals = {metric: intervals[key] for metric, key in key_by_metric.items()}
-        self.has_intervals = bool(self._intervals)
+        self._intervals = {
+            metric: intervals[key] for metric, key in key_by_metric.items() if metric not in without_curve
+        }
+        self.without_curve = without_curve
+        self.has_intervals = bool(self._intervals or without_curve)
         self._every = every
         self._is_first_observation = True
         self.seconds = dict.fromkeys(names, 0.0)  # the real time that each metric has taken so far
@@ -74,11 +83,12 @@ class MetricTimes:
         A metric is left out if the `previous` observation was in the same period of its interval. With the interval 10
         and an observation every 4 rounds, it is left out in rounds 4, 8 and 16, and computed in rounds 0, 12 and 20.
         """
-        return [
+        not_due = [
             name
             for name, interval in self._intervals.items()
             if _n_whole_intervals(now, interval) == _n_whole_intervals(previous, interval)
         ]
+        return [*not_due, *self.without_curve] if now else not_due
 
     def has_rare_metric(self, now: float, previous: float) -> bool:
         """Return whether this observation has a metric that others leave out."""
@@ -94,10 +104,10 @@ class MetricTimes:
         self.seconds[name] += clock_after - clock_before
         return value
 
-    def advise(self, optimisation_seconds: float) -> None:
+    def advise(self, optimisation_seconds: float, is_tuned: bool = False) -> None:
         """Print advice if the metrics have taken at least `NOTICEABLE_SECONDS`, and longer than the optimisation.
 
-        A process prints it only once, even for many runs.
+        A process prints it only once, even for many runs. It has a further key if the run's study `is_tuned`.
         """
         metric_seconds = sum(self.seconds.values())
         # The first observation comes before the first round, so it says nothing about the share of the metrics.
@@ -107,16 +117,19 @@ class MetricTimes:
         if metric_seconds < max(optimisation_seconds, NOTICEABLE_SECONDS) or MetricTimes.has_advised:
             return
         MetricTimes.has_advised = True
-        self._print_advice(share=metric_seconds / (metric_seconds + optimisation_seconds))
+        self._print_advice(metric_seconds / (metric_seconds + optimisation_seconds), is_tuned)
 
-    def _print_advice(self, share: float) -> None:
+    def _print_advice(self, share: float, is_tuned: bool) -> None:
         """Print the `share` of the time that metrics take, and suggest a tenfold interval for each slow metric."""
         longer_intervals = ", ".join(
             f"{name}: {10 * self._intervals.get(name, self._every):g}" for name in self._slow_metrics()
         )
+        # A section `record` also applies to trials, which would then compute more than without it.
+        for_trials = " together with select.curves: false" if is_tuned else ""
         print(
             f"fedsim: metrics take {share:.0%} of the time of this run. To compute the"
-            f" slow ones less often, set record.intervals: {{{longer_intervals}}}, or list fewer in record.metrics",
+            f" slow ones less often, set record.intervals: {{{longer_intervals}}}{for_trials}, or list fewer in"
+            " record.metrics",
             file=sys.stderr,
         )
 

@@ -1,0 +1,170 @@
+"""With `select.curves: false`, trials compute less, and select the same. A study builds each problem once."""
+
+import threading
+from functools import partial
+from unittest import mock
+
+import numpy as np
+import pytest
+import torch
+
+import fedsim
+from fedsim.problems import build as problems
+from fedsim.runtime import object_cache
+from fedsim.runtime.object_cache import cached, identity, trim
+from fedsim.runtime.observing import metric_times
+from fedsim.study import lean_trials
+
+TABLE = {"kind": "logistic", "l2": 0.1, "data": {"kind": "breast_cancer", "normalise": "columns"}}
+BASE = {
+    "topology": {"kind": "ring", "n": 4},
+    "problem": TABLE,
+    "algorithm": {"kind": "decentralized_sgd"},
+    "schedule": {"horizon": 8},
+    "sweep": {"algorithm.eta": [0.01, 0.1]},
+}
+# The error is (1 - eta)^k, so all steps from 0.6 on converge within the horizon, and 0.9 does so first.
+CONVERGING = BASE | {
+    "problem": {"kind": "quadratic", "curvatures": [[1]] * 4, "centres": [[1]] * 4},
+    "schedule": {"horizon": 60},
+    "sweep": {"algorithm.eta": [0.01, 0.6, 0.9, 0.7]},
+}
+
+
+def n_values(study, metric):
+    return [int(np.isfinite(run.column(metric)).sum()) for run in study.tuning.runs]
+
+
+def both(task, select, folder):
+    """Return a study with and without the key, after checking that they have the same cells, choices and digests."""
+    usual = fedsim.sweep(task, select=select, folder=folder / "usual")
+    lean = fedsim.sweep(task, select=select | {"curves": False}, folder=folder / "lean")
+    results = [
+        ([(run.facts["cell"], run.digest) for run in study.cells], study.facts["select"]["choices"], study.digest)
+        for study in (usual, lean)
+    ]
+    assert results[0] == results[1]
+    assert ("curves" in usual.facts["select"], lean.facts["select"]["curves"]) == (False, False)
+    assert lean.metrics.drop(columns="wall_seconds").equals(usual.metrics.drop(columns="wall_seconds"))
+    return usual, lean
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("changes", "select", "n_losses"),
+    [
+        ({}, {}, 2),
+        ({"record": {"intervals": {"loss": 2, "consensus": 4}}}, {}, 2),
+        ({}, {"at": {"communications": 22}}, 2),
+        ({"algorithm": {"kind": "gossip_sgd"}, "sweep": {"algorithm.lr": [0.01, 0.1]}}, {"at": {"gradients": 9}}, 2),
+        ({"stop": {"loss": 1e-9}, "record": {"every": 1}}, {}, 9),
+        ({"record": {"intervals": {"loss": 2}}}, {"metric": None, "to": "loss=1e-9", "cost": "round"}, 5),
+        ({"checkpoint": {"every": 4}}, {}, 9),
+    ],
+    ids=["plain", "record", "budget", "events", "stop", "target", "not repeatable"],
+)
+def test_a_trial_keeps_only_the_values_that_decide(tmp_path, capsys, changes, select, n_losses):
+    """Other metrics only have their first and their last value. A note says if the key cannot apply."""
+    usual, lean = both(BASE | changes, {"metric": "loss"} | select, tmp_path)
+    assert n_values(lean, "loss") == [n_losses] * 2
+    assert n_values(lean, "consensus") == [2, 2]
+    assert min(n_values(usual, "loss")) > 2
+    assert ("trials keep the curve of loss" in capsys.readouterr().err) == ("checkpoint" in changes)
+
+
+@pytest.mark.slow
+def test_private_trials_keep_their_curve_and_are_not_repeated(tmp_path):
+    """A repetition would spend privacy."""
+    private = {
+        "topology": {"kind": "server", "n": 4},
+        "algorithm": {"kind": "dp_gd", "clip_grad": 1.0},
+        "privacy": {"epsilon": 3, "delta": 1e-5},
+    }
+    study = fedsim.sweep(BASE | private, select={"metric": "loss", "curves": False}, folder=tmp_path)
+    assert n_values(study, "loss") == [9, 9]
+    assert not any("lacks_curve" in run.facts for run in study.tuning.runs)
+
+
+@pytest.mark.slow
+def test_the_tied_cells_of_a_grid_are_repeated_and_the_fastest_wins(tmp_path):
+    """Without their curves, the first one would. A repeated call computes nothing."""
+    _, lean = both(CONVERGING, {"metric": "distance"}, tmp_path)
+    assert lean.facts["select"]["choices"][0]["cell"] == {"algorithm.eta": 0.9}
+    assert n_values(lean, "distance") == [2, 61, 61, 61]
+    with mock.patch("fedsim.study.single_run.play") as play:
+        again = fedsim.sweep(CONVERGING, select={"metric": "distance", "curves": False}, folder=lean.folder)
+    assert (play.called, again.facts) == (False, lean.facts)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("axis", [{"around": 0.5}, {"uniform": [0.3, 1.0]}], ids=["open search", "Optuna"])
+def test_the_tied_cells_of_a_search_are_repeated(tmp_path, axis):
+    """Some of its cells are not tied."""
+    _, lean = both(CONVERGING | {"sweep": {"algorithm.eta": axis}}, {"metric": "distance", "trials": 6}, tmp_path)
+    assert set(n_values(lean, "distance")) == {2, 61}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("seconds", "is_advised"), [(20.0, True), (0.001, False)])
+def test_the_key_is_advised_after_the_first_trials(tmp_path, monkeypatch, capsys, seconds, is_advised):
+    """The loss is said to take so many seconds. A repeated command does not advise it again."""
+    timed = metric_times.MetricTimes.timed
+
+    def slow(times, name, *arguments):
+        times.seconds[name] += seconds if name == "loss" else 0
+        return timed(times, name, *arguments)
+
+    monkeypatch.setattr(metric_times.MetricTimes, "timed", slow)
+    monkeypatch.setattr(metric_times.MetricTimes, "has_advised", False)
+    task = BASE | {"sweep": {"algorithm.eta": {"log": [0.01, 0.1, 5]}}, "select": {"metric": "loss"}}
+    n_ended, advised_at = [], []
+    monkeypatch.setattr(lean_trials, "say", lambda _, text: advised_at.append((len(n_ended), "curves: false" in text)))
+    for _ in range(2):
+        fedsim.sweep(task, folder=tmp_path, progress=lambda *_: n_ended.append(1))
+    assert advised_at == ([(1, True)] if is_advised else [])
+    assert ("together with select.curves: false" in capsys.readouterr().err) == is_advised
+
+
+ARRAYS = np.arange(48.0).reshape(24, 2) / 48, np.arange(24) % 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("problem", [TABLE, TABLE | {"data": ARRAYS}], ids=["section", "arrays"])
+def test_a_study_builds_each_problem_once(tmp_path, problem):
+    """It has two panels with four data seeds each. The second and third cell build nothing."""
+    task = BASE | {"problem": problem, "data_seed": "each", "report": {"problem.l2": [0.1, 0.2]}}
+    task |= {"sweep": {"algorithm.eta": {"around": 0.1}}, "select": {"metric": "loss", "trials": 3, "seeds": 3}}
+    with (
+        mock.patch("fedsim.study.open_search.finalists", lambda selected, _: [selected]),
+        mock.patch.object(problems, "_load_and_partition", wraps=problems._load_and_partition) as build,
+    ):
+        study = fedsim.run(task, overrides=["schedule.horizon=2"], folder=tmp_path)
+    assert build.call_count == 8
+    assert study.runs[0].digest != study.runs[1].digest
+
+
+def closure(n):
+    array = np.ones(n)
+    return lambda: array
+
+
+@pytest.mark.parametrize("make", [np.ones, partial(torch.ones, dtype=torch.float64), closure])
+def test_older_objects_only_stay_within_the_limit_of_bytes(monkeypatch, make):
+    """Arrays, tensors and closures count. The last eight objects always stay, and older ones of unknown size go."""
+    monkeypatch.setattr(object_cache, "MOST_BYTES", 1_000_000)
+
+    def n_kept(build):
+        shared = {}
+        for k in range(20):
+            cached(shared, (k,), build)
+        trim(shared)
+        return sum(repr((k,)) in shared for k in range(20))
+
+    assert n_kept(lambda: make(10)) == 20
+    assert n_kept(lambda: make(10_000)) == 12
+    assert n_kept(lambda: make(300_000)) == n_kept(threading.Lock) == 8
+
+
+def test_no_later_object_gets_the_identity_of_an_earlier_one():
+    """Python reuses their addresses, and a cache would then return the problem of another object."""
+    assert len({identity(fedsim.Topology.server(2)) for _ in range(20)}) == 20
