@@ -1,7 +1,8 @@
 """Tuned studies and private rounds: `python -m benchmarks.tuned_studies [NAME ...] [--old FOLDER]`.
 
 The names are those of `ALL`. Times are CPU seconds with workers, and without the imports of this process. The baseline
-is a NumPy script with the same cells. `mlp` and `seconds` are compared with the version whose source is in FOLDER.
+is a NumPy script with the same cells, or the version whose source is in FOLDER. The guide's `fair.yaml` is timed as a
+whole command, with its imports and figures.
 """
 
 from __future__ import annotations
@@ -9,13 +10,16 @@ from __future__ import annotations
 import argparse
 import contextlib
 import io
+import json
 import os
+import re
 import resource
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -27,7 +31,10 @@ import numpy as np
 
 import fedsim
 from benchmarks import plain_studies
+from fedsim.scenario.selection import Select
 
+GUIDE = Path(__file__).resolve().parents[1] / "docs" / "guide"
+MANY_RECORDS = 30_000
 RING = {"kind": "ring", "n": 8}
 CANCER = {"kind": "logistic", "l2": 0.1, "data": {"kind": "breast_cancer", "normalise": "columns"}}
 
@@ -118,6 +125,87 @@ def seconds(folder: Path, **changes: Any) -> Any:
     return fedsim.run(baselines=["extra", "nids"], **sections | changes)
 
 
+def network(folder: Path, **changes: Any) -> Any:
+    """Tune a network on many records by its loss, without the curves of trials if this version can omit them."""
+    rng = np.random.default_rng(0)
+    X = rng.standard_normal((MANY_RECORDS, 30))
+    np.savez(folder / "records.npz", X=X, y=(X[:, 0] * X[:, 1] + X[:, 2] > 0).astype(int))
+    sections = {
+        "topology": RING,
+        "problem": {"kind": "module", "hidden": [32], "data": {"kind": "npz", "file": str(folder / "records.npz")}},
+        "algorithm": {"batch": {"size": 16}},
+        "select": {"metric": "loss"} | ({"curves": False} if hasattr(Select, "curves") else {}),
+        "schedule": {"horizon": 100},
+        "seeds": 1,
+        "folder": folder / "network",
+    }
+    return fedsim.run(baselines=["decentralized_sgd"], **sections | changes)
+
+
+def write_fair(folder: Path, n_rows: int | None = None) -> None:
+    """Write the guide's `fair.yaml` with its method and its table, or with so many noisy copies of the table's rows."""
+    from sklearn.datasets import load_breast_cancer
+
+    for page, name in ("fair-comparison.md", "fair.yaml"), ("own-method.md", "mine.py"):
+        block = re.search(rf"# file: {name}\n(.*?)```", (GUIDE / page).read_text(encoding="utf-8"), re.DOTALL)
+        assert block
+        (folder / name).write_text(block[1], encoding="utf-8")
+    table: Any = load_breast_cancer(as_frame=True).frame  # pyright: ignore[reportAttributeAccessIssue]
+    if n_rows:
+        table = table.sample(n_rows, replace=True, random_state=0)
+        table.iloc[:, :-1] *= np.random.default_rng(0).lognormal(0, 0.05, (n_rows, 30))
+    table.to_csv(folder / "tumours.csv", index=False, float_format="%.6g")
+
+
+def seconds_of_fair(folder: Path, *options: str) -> float:
+    """Return the CPU seconds of the guide's command with this version."""
+    command = [sys.executable, "-m", "fedsim", "run", "fair.yaml", *options]
+    environment = os.environ | {"PYTHONPATH": str(Path(fedsim.__file__).resolve().parents[1])}
+    return cpu_seconds(lambda: subprocess.run(command, cwd=folder, env=environment, check=True, capture_output=True))[0]
+
+
+def fair_large(folder: Path) -> dict[str, Any]:
+    """Run the guide's study on a large table, after a tiny form of it has compiled the code."""
+    write_fair(folder, MANY_RECORDS)
+    seconds_of_fair(folder, "--short", "select.trials=1", "schedule.horizon=2", "--folder", "warm")
+    return {"seconds": seconds_of_fair(folder, "--folder", "fair"), "digest": fedsim.load(folder / "fair").digest}
+
+
+class Queue:
+    """An executor that only does its tasks when the caller waits for one, and counts these waits."""
+
+    def __init__(self) -> None:
+        self.n_waits = 0
+        self._tasks: list[Callable[[], None]] = []
+
+    def submit(self, function: Callable[..., Any], /, *arguments: Any) -> Any:
+        """Queue a task."""
+        future: Any = Future()
+        self._tasks.append(lambda: future.set_result(function(*arguments)))
+        future.done = self._wait
+        return future
+
+    def _wait(self) -> bool:
+        self.n_waits += bool(self._tasks)
+        while self._tasks:
+            self._tasks.pop(0)()
+        return True
+
+
+def fair_again(folder: Path) -> dict[str, Any]:
+    """Run the guide's study on an executor, and then time its unchanged repetition by the command."""
+    write_fair(folder)
+    queue = Queue()
+    _, study = cpu_seconds(lambda: fedsim.sweep(folder / "fair.yaml", folder=folder / "fair", executor=queue))
+    return {"seconds": seconds_of_fair(folder, "--folder", "fair"), "waits": queue.n_waits, "digest": study.digest}
+
+
+def timed(study: Callable[..., Any], folder: Path) -> dict[str, Any]:
+    """Run a study in this process."""
+    ours, result = seconds_of_study(study, folder)
+    return {"seconds": ours, "digest": result.digest}
+
+
 def cpu_seconds(work: Callable[[], Any]) -> tuple[float, Any]:
     """Return the CPU seconds of this process and of its finished workers for some work, and its result."""
 
@@ -157,18 +245,24 @@ def against_numpy(study: Callable[..., Any], repeats: int, folder: Path, _old: P
     report(f"{study.__name__}, against NumPy", ours, theirs / repeats)
 
 
-def against_old(study: Callable[..., Any], folder: Path, old: Path | None) -> None:
-    """Compare a study with an older version. Without one, print only the seconds."""
-    ours, _ = seconds_of_study(study, folder)
+def against_old(name: str, measure: Callable[[Path], dict[str, Any]], folder: Path, old: Path | None) -> None:
+    """Compare a study with an older version, which runs at the same time. Without one, print only the figures."""
     if old is None:
-        print(f"{study.__name__}, in seconds: {ours:.3f}")
+        print(json.dumps({"name": name, **measure(folder)}))
         return
     # The old version comes first in the path, so its folder must not provide the benchmarks.
-    (folder / "fedsim").symlink_to(old.resolve() / "fedsim")
-    (folder / "benchmarks").symlink_to(Path(__file__).parent)
-    command = [sys.executable, "-m", "benchmarks.tuned_studies", study.__name__]
-    printed = subprocess.run(command, cwd=folder, check=True, capture_output=True, text=True).stdout
-    report(f"{study.__name__}, against the old version", ours, float(printed.split()[-1]))
+    (folder / "old").mkdir()
+    (folder / "old" / "fedsim").symlink_to(old.resolve() / "fedsim")
+    (folder / "old" / "benchmarks").symlink_to(Path(__file__).resolve().parent)
+    command = [sys.executable, "-m", "benchmarks.tuned_studies", name]
+    with subprocess.Popen(command, cwd=folder / "old", stdout=subprocess.PIPE, text=True) as process:
+        ours = measure(folder)
+        theirs = json.loads(process.communicate()[0].splitlines()[-1])
+    report(f"{name}, against the old version", ours["seconds"], theirs["seconds"])
+    if "waits" in ours:
+        print(f"{name}, waits for an executor in a row: {ours['waits']} against {theirs['waits']}")
+    if ours["digest"] != theirs["digest"]:
+        print(f"{name}: the versions have different digests")
 
 
 def private(folder: Path, _old: Path | None) -> None:
@@ -202,8 +296,11 @@ ALL = {
     "custom": partial(against_numpy, custom, 5),
     "suite": partial(against_numpy, suite, 5),
     "paper": partial(against_numpy, paper, 1),
-    "mlp": partial(against_old, mlp),
-    "seconds": partial(against_old, seconds),
+    "mlp": partial(against_old, "mlp", partial(timed, mlp)),
+    "seconds": partial(against_old, "seconds", partial(timed, seconds)),
+    "network": partial(against_old, "network", partial(timed, network)),
+    "fair_large": partial(against_old, "fair_large", fair_large),
+    "fair_again": partial(against_old, "fair_again", fair_again),
     "private": private,
 }
 
