@@ -171,6 +171,13 @@ def fair_large(folder: Path) -> dict[str, Any]:
     return {"seconds": seconds_of_fair(folder, "--folder", "fair"), "digest": fedsim.load(folder / "fair").digest}
 
 
+def fair_again(folder: Path) -> dict[str, Any]:
+    """Run the guide's study, and time its unchanged repetition."""
+    write_fair(folder)
+    seconds_of_fair(folder, "--folder", "fair")
+    return {"seconds": seconds_of_fair(folder, "--folder", "fair"), "digest": fedsim.load(folder / "fair").digest}
+
+
 class Queue:
     """An executor that only does its tasks when the caller waits for one, and counts these waits."""
 
@@ -192,12 +199,12 @@ class Queue:
         return True
 
 
-def fair_again(folder: Path) -> dict[str, Any]:
-    """Run the guide's study on an executor, and then time its unchanged repetition by the command."""
+def fair_waits(folder: Path) -> dict[str, Any]:
+    """Run the guide's study on an executor."""
     write_fair(folder)
     queue = Queue()
-    _, study = cpu_seconds(lambda: fedsim.sweep(folder / "fair.yaml", folder=folder / "fair", executor=queue))
-    return {"seconds": seconds_of_fair(folder, "--folder", "fair"), "waits": queue.n_waits, "digest": study.digest}
+    ours, study = cpu_seconds(lambda: fedsim.sweep(folder / "fair.yaml", folder=folder / "fair", executor=queue))
+    return {"seconds": ours, "waits": queue.n_waits, "digest": study.digest}
 
 
 def timed(study: Callable[..., Any], folder: Path) -> dict[str, Any]:
@@ -301,6 +308,7 @@ ALL = {
     "network": partial(against_old, "network", partial(timed, network)),
     "fair_large": partial(against_old, "fair_large", fair_large),
     "fair_again": partial(against_old, "fair_again", fair_again),
+    "fair_waits": partial(against_old, "fair_waits", fair_waits),
     "private": private,
 }
 
