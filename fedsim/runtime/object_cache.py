@@ -17,6 +17,7 @@ import torch
 from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import free_cores
 from fedsim.system.memory import memory
+from fedsim.system.shared_state import Variable
 
 RECENT_OBJECTS = 8  # The objects that were used last stay, whatever their size.
 MOST_BYTES = 512 << 20  # Older ones stay while all objects together have at most this size.
@@ -92,7 +93,7 @@ class _Scale(pickle.Pickler):
             raise OverflowError
 
     def reducer_override(self, obj: Any) -> Any:
-        """Count an array by its storage and a function by its closure. Classes and modules exist in any case."""
+        """Count an array by its storage and a function by its closure. Code and its variables exist in any case."""
         content = []
         if isinstance(obj, torch.Tensor) and obj.layout == torch.strided:
             storage = obj.untyped_storage()
@@ -108,7 +109,7 @@ class _Scale(pickle.Pickler):
             for cell in obj.__closure__ or ():
                 with suppress(ValueError):  # The variable has no value.
                     content.append(cell.cell_contents)
-        elif not isinstance(obj, type | ModuleType) or obj is list:
+        elif not isinstance(obj, type | ModuleType | Variable) or obj is list:
             return NotImplemented
         # Pickle expects (constructor, arguments, state), and only a state may refer back to the object.
         return list, (), content

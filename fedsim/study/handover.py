@@ -64,7 +64,7 @@ class _SearchWork(Work):
         self._reported = set(self._listed) - {name for search in searches.open for name in search.trials}
 
         shared = SharedStudy(study.source, searches.root.resolve(), searches.trial_list.refuse_changed_files)
-        for number, group in enumerate(_sharing_runs([search for search in searches.open if not search.choice])):
+        for number, group in enumerate(_sharing_runs([search for search in searches.open if not search.outcome])):
             place = temporary / str(number)
             place.mkdir(parents=True)
             trials = [search.trials for search in group]
@@ -93,9 +93,9 @@ class _SearchWork(Work):
             report = Report.read(place)
             for search, trials in zip(group, report.trials, strict=True):
                 search.trials = trials
-            if report.has_ended:
-                for search in group:
-                    search.take_outcome()
+            if report.outcomes:
+                for search, outcome in zip(group, report.outcomes, strict=True):
+                    search.end(outcome)
             elif is_returned:
                 if reason := (place / RETURNED).read_text(encoding="utf-8"):
                     say("note", f"a task could not continue its search ({reason}), so each run gets a separate task")

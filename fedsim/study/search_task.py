@@ -64,17 +64,17 @@ class Report:
     Attributes:
         trials: the names of the runs of each of its searches.
         current: the names of the runs that it needs next.
-        has_ended: whether it has stored the outcomes of its searches.
+        outcomes: those of its searches, once all have ended.
     """
 
     trials: list[list[str]]
     current: list[str] = field(default_factory=list)
-    has_ended: bool = False
+    outcomes: list[dict[str, Any]] = field(default_factory=list)
 
     @classmethod
     def read(cls, place: Path) -> Report:
         facts = read_facts(place / REPORT, ())
-        return cls(facts["trials"], facts["current"], facts["has_ended"])
+        return cls(facts["trials"], facts["current"], facts["outcomes"])
 
     def write(self, place: Path) -> None:
         write_facts(place / REPORT, asdict(self))
@@ -105,7 +105,7 @@ def carry(place: Path, assignment: Assignment, simulate: Callable[[Path, Scenari
     """
     # The command removes the folder when it ends.
     with suppress(FileNotFoundError), holding(place) as is_held:
-        if not is_held or Report.read(place).has_ended or _must_stop(place):
+        if not is_held or Report.read(place).outcomes or _must_stop(place):
             return
         try:
             _carry(place, assignment, simulate)
@@ -151,7 +151,7 @@ def _carry(place: Path, assignment: Assignment, simulate: Callable[[Path, Scenar
                     return
             if runs:
                 time.sleep(PAUSE_SECONDS)
-    Report([search.trials for search in searches], has_ended=True).write(place)
+    Report([search.trials for search in searches], outcomes=[search.outcome for search in searches]).write(place)
 
 
 def _must_stop(place: Path) -> bool:

@@ -41,16 +41,14 @@ class Search:
 
     Attributes:
         trials: the names of its runs so far.
-        choice: the selected cell, once it has ended.
-        n_cells: the number of cells that it has tried by then.
+        outcome: once it has ended, its `choice`, its `trials` and its number of cells `n_cells`, as plain data.
         on_end: is called at that moment.
     """
 
     def __init__(self, study: Study, tuning: Tuning, folder: Path) -> None:
         self.tuning = tuning
         self.trials: list[str] = []
-        self.choice: Choice | None = None
-        self.n_cells = 0
+        self.outcome: dict[str, Any] = {}
         self.on_end: Callable[[Search], None] = lambda _search: None
         self._study = study
         self._folder = folder
@@ -101,38 +99,40 @@ class Search:
         outcome = {"choice": as_plain(choice, self._axes), "n_cells": len(search.history), "trials": self.trials}
         if self.trials:
             on_root(partial(self._store, outcome))
-        self._end(outcome)
+        self.end(outcome)
 
     def recall(self) -> bool:
         """End the search with the outcome of an earlier command, if that is still valid. Return whether it is."""
         outcome = on_root(self._valid_outcome)
         if outcome:
-            self._end(outcome)
+            self.end(outcome)
         return bool(outcome)
 
-    def take_outcome(self) -> None:
-        """End the search with the outcome that a task of this command has stored."""
-        self._end(self._stored_outcome())
-
-    def _end(self, outcome: dict[str, Any]) -> None:
-        self.choice = choice_from(outcome["choice"], self._axes)
-        self.n_cells, self.trials = outcome["n_cells"], outcome["trials"]
+    def end(self, outcome: dict[str, Any]) -> None:
+        """End the search with an outcome, which another process may have found."""
+        self.outcome = outcome
+        self.trials = outcome["trials"]
         self.on_end(self)
 
+    @property
+    def choice(self) -> Choice:
+        """The selected cell of a search that has ended."""
+        return choice_from(self.outcome["choice"], self._axes)
+
+    @property
+    def _file(self) -> Path:
+        return self._folder / OUTCOMES / f"{self.key}.json"
+
     def _store(self, outcome: dict[str, Any]) -> None:
-        file = self._folder / OUTCOMES / f"{self.key}.json"
-        file.parent.mkdir(exist_ok=True)
+        self._file.parent.mkdir(exist_ok=True)
         evidence = _evidence([Result(self._folder / name) for name in self.trials])
         with alone(self._folder):
-            write_facts(file, outcome | {"evidence": evidence})
-
-    def _stored_outcome(self) -> dict[str, Any]:
-        return read_facts(self._folder / OUTCOMES / f"{self.key}.json", ("choice", "n_cells", "trials", "evidence"))
+            write_facts(self._file, outcome | {"evidence": evidence})
 
     def _valid_outcome(self) -> dict[str, Any] | None:
         """Return the stored outcome, unless a trial has changed, would be tried again, or has used a changed file."""
         try:
-            outcome = self._stored_outcome()
+            outcome = read_facts(self._file, ("choice", "n_cells", "trials", "evidence"))
             trials = [Result(self._folder / name) for name in outcome["trials"]]
             if not all(trial.ending.is_final for trial in trials) or _evidence(trials) != outcome["evidence"]:
                 return None
@@ -195,19 +195,17 @@ class Searches:
         self.create()
         study = self.study
         step_keys = step_keys_to_reduce(study)
-        choices = {}
-        for search in self._all:
-            assert search.choice
-            choices[search.tuning] = _with_smaller_step(search.choice, step_keys.get(search.tuning.variant))
+        choices = {
+            each.tuning: _with_smaller_step(each.choice, step_keys.get(each.tuning.variant)) for each in self._all
+        }
         chosen = {tuning: choice.cell for tuning, choice in choices.items()}
         by_variant = {variant: [chosen[each] for each in chosen if each.variant == variant] for variant in study.axes}
         return replace(study, runs=tuple(study.with_cells(by_variant).selected_runs(chosen))), choices
 
     def _reduce_total(self, search: Search) -> None:
         assert self.study.select
-        self.progress.reduce_total(
-            self.study.select.n_cells_tried(self.study.axes[search.tuning.variant]) - search.n_cells
-        )
+        n_planned = self.study.select.n_cells_tried(self.study.axes[search.tuning.variant])
+        self.progress.reduce_total(n_planned - search.outcome["n_cells"])
 
 
 def _with_smaller_step(choice: Choice, key: str | None) -> Choice:

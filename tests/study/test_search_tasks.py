@@ -8,6 +8,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+import torch
 from support.launching import launch, needs_mpi
 
 import fedsim
@@ -244,6 +245,28 @@ def test_no_outcome_keeps_a_failed_trial(tmp_path, started, executor):
     assert [run.outcome for run in failed.tuning.runs].count("failed") == 1
     again = fedsim.sweep(SINGLE, folder=failed.folder, executor=executor) if executor else fedsim.resume(failed.folder)
     assert outcome(again) == outcome(fedsim.run(SINGLE, folder=tmp_path / "plain"))
+
+
+def test_a_search_with_the_objects_of_a_script_is_one_task_and_builds_each_problem_once(tmp_path):
+    """Its runs have the data seeds 7 and 8, and the reported one has 0. The command builds one problem to check it."""
+
+    class Net(torch.nn.Linear):
+        def forward(self, x):
+            return super().forward(x).tanh()
+
+    torch.manual_seed(0)
+    x = torch.randn(40, 3)
+    task = SINGLE | {"problem": fedsim.Network(Net(3, 2), (x, (x[:, 0] > 0).long())), "data_seed": "each"}
+    task |= {"select": {"metric": "loss", "trials": 3, "seeds": [7, 8], "curves": False}, "schedule": {"horizon": 2}}
+    queue = Queue()
+    with (
+        mock.patch.object(open_search, "finalists", lambda selected, _: [selected]),
+        mock.patch.object(fedsim.Network, "problem", autospec=True, side_effect=fedsim.Network.problem) as build,
+    ):
+        study = fedsim.sweep(task, folder=tmp_path / "queue", executor=queue)
+        assert [call.args[2] for call in build.call_args_list] == [7, 7, 8, 0]
+        assert outcome(study) == outcome(fedsim.run(task, folder=tmp_path / "here"))
+    assert queue.waits == [1, 1]
 
 
 def test_workers_give_the_same_search(alone, tmp_path, monkeypatch):
