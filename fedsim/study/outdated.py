@@ -63,7 +63,8 @@ def _facts_of_replaced_runs(
     """Return the `run.json` of each earlier run in `root` that the study no longer uses, by (variant, seed)."""
     new = {run.folder for run in runs}
     names = [name for name in StudyResult(root).facts["runs"] if name not in new and name not in current]
-    replaced = [RunFolder(root / name).read_run() for name in names]
+    folders = [RunFolder(root / name) for name in names]
+    replaced = [folder.read_run() for folder in folders if folder.has_run]  # The user may have removed a run.
     return {(facts["variant"], facts["seed"]): facts for facts in replaced}
 
 

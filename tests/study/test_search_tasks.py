@@ -293,3 +293,14 @@ def test_two_ranks_give_the_same_search(alone, tmp_path):
         done = launch("mpi", 2, "sweep", "run.yaml", "--folder", tmp_path / "two", "--no-plot", cwd=tmp_path)
         assert done.returncode == 0, done.stderr[-3000:]
         assert outcome(fedsim.load(tmp_path / "two")) == outcome(alone)
+
+
+def test_a_study_with_custom_code_repeats_removed_trials(tmp_path, monkeypatch):
+    """Neither the stored outcome nor the earlier list of trials may rely on them."""
+    monkeypatch.chdir(tmp_path)
+    Path("mine.py").write_text(METHOD)
+    Path("shift_of_start.py").write_text("SHIFT = 1\n")
+    task = SINGLE | {"baselines": [], "algorithm": {"kind": "mine.py:Mine"}, "select": {"metric": "loss", "trials": 2}}
+    first = outcome(fedsim.sweep(task, folder="study"))
+    Path("study/tuning/trials.jsonl").unlink()
+    assert outcome(fedsim.sweep(task, folder="study")) == first
