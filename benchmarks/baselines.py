@@ -99,7 +99,7 @@ class Judge:
         assert self.study.select
         metric, target = self.study.select.goal or ("", 0.0)
         try:
-            run = prepare(load_study(**self.study.source, cells={method: [cell]}).tuning[0], self._shared)
+            run = prepare(self.study.with_cells({method: [cell]}).tuning[0], self._shared)
             observer: Any = observer_of(run)
             runner = run.runner()
             observer.model_by_name = runner.named_outputs

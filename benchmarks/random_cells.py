@@ -69,14 +69,12 @@ def challenge(study: Study, method: str, selected: Cell, n_cells: int) -> tuple[
         "overrides": {"baselines": [method] if method in study.baselines["kinds"] else []},
     }
     source["survey"] = {"scales": source["survey"]["scales"]}
+    of_method = load_study(**source)
     objects: dict[str, Any] = {}
 
     def score_of(cell: Cell, seed: int, cap: float = math.inf) -> Score:
-        try:
-            run = load_study(**source, cells={method: [cell]}, tuning_seeds=[seed]).tuning[0]
-        except fedsim.FedsimError:
-            return Score()
-        return score(study, run, objects, cap)
+        runs = of_method.trials_of(method, [cell], [seed])
+        return score(study, runs[0], objects, cap) if runs else Score()
 
     random = np.random.default_rng(0)
     cells = []

@@ -106,7 +106,7 @@ def test_a_finalist_gains_nothing_from_the_observation_at_its_limit(tmp_path, co
     task = NOISY | {"data_seed": 0, "record": {"every": 10}, "select": {"to": "distance=1e-3", "cost": cost}}
     task |= {"problem": {"kind": "quadratic", "curvatures": [[1]] * 4, "centres": [[1]] * 4}}
     # The squared distance is (1 - eta)^(2k), so the two steps need 5 and 13 rounds.
-    study = load_study(task, cells={"extra": [{"algorithm.eta": 0.5}, {"algorithm.eta": 0.24}]})
+    study = load_study(task).with_cells({"extra": [{"algorithm.eta": 0.5}, {"algorithm.eta": 0.24}]})
 
     def simulate(runs):
         return [run_one(run, tmp_path / run.folder) for run in runs]
