@@ -5,11 +5,12 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
+import secrets
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import IO
@@ -24,6 +25,30 @@ REPLIES = "replies.log"  # the file in the folder of a run that has the replies 
 def temporary(path: Path) -> Path:
     """Return the temporary name under which `whole` writes a file."""
     return path.with_name(path.name + TEMPORARY_SUFFIX)
+
+
+def unique_path(folder: Path) -> Path:
+    """Return a random name for a temporary file or folder in `folder`.
+
+    Do not pass a folder to `tempfile` instead: on Windows, it tries two billion names if it may not write there.
+    """
+    return folder / f".{secrets.token_hex(8)}{TEMPORARY_SUFFIX}"
+
+
+def unnamed_file(folder: Path) -> IO[bytes]:
+    """Open a new file in `folder` for reading and writing. It disappears when its last descriptor is closed."""
+    # On Linux, most file systems can create a file that never appears in the folder.
+    if without_name := getattr(os, "O_TMPFILE", 0):
+        with suppress(OSError):
+            return os.fdopen(os.open(folder, os.O_RDWR | without_name, 0o600), "r+b")
+    path = unique_path(folder)
+    # Windows cannot remove an open file, but has a flag with which it removes the file later.
+    removed_on_close = getattr(os, "O_TEMPORARY", 0)
+    flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | removed_on_close
+    file = os.fdopen(os.open(path, flags, 0o600), "r+b")
+    if not removed_on_close:
+        path.unlink()
+    return file
 
 
 @contextmanager

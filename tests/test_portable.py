@@ -3,16 +3,28 @@
 import ctypes
 import os
 import re
+import signal
+import subprocess
 import sys
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
+import pandas as pd
 import pytest
 
 import fedsim
 from fedsim.errors import InputError
+from fedsim.files import unnamed_file
 from fedsim.parallel.detect import connect
+from fedsim.parallel.signals import handled_by, signal_self
+from fedsim.problems.black_boxes.evaluation import Command
+from fedsim.results.comparison.tables import written
+from fedsim.study import worker_pool
+from fedsim.study.forks import Fork
 from fedsim.study.run import resume, run
+from fedsim.tools import doctor
 
 TINY = {
     "topology": {"kind": "ring", "n": 4},
@@ -21,6 +33,7 @@ TINY = {
     "schedule": {"horizon": 4},
     "checkpoint": {"every": 1},
 }
+START_WORKER = worker_pool._worker  # as it is before conftest.py replaces it
 
 
 @pytest.fixture
@@ -100,3 +113,105 @@ def test_a_name_that_windows_rejects_for_its_end_is_explained(monkeypatch, name)
     monkeypatch.setattr(sys, "platform", "win32")
     with pytest.raises(InputError, match="on Windows, do not end it with a dot or a space"):
         run(TINY | {"name": name})
+
+
+def test_only_a_handled_signal_is_raised(monkeypatch):
+    """On Windows, raising a fatal signal freezes a process with torch, and `os.kill` skips a handler."""
+    calls = []
+    monkeypatch.setattr(os, "kill", lambda *arguments: calls.append(arguments))
+    monkeypatch.setattr(signal, "raise_signal", calls.append)
+    for handler in (signal.SIG_DFL, lambda *_: None):
+        with handled_by(handler, signal.SIGTERM):
+            signal_self(signal.SIGTERM)
+    assert calls == [(os.getpid(), signal.SIGTERM), signal.SIGTERM]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="forks")
+@pytest.mark.parametrize("forks", [True, False])
+def test_workers_that_do_not_exit_are_killed_after_one_time_limit(monkeypatch, capsys, forks):
+    """A pool kills workers that ignore the request to exit. It does not wait for each of them in turn."""
+    start = subprocess.Popen
+    monkeypatch.setattr(worker_pool, "_worker", START_WORKER)
+    monkeypatch.setattr(worker_pool, "may_fork", lambda: forks)
+    monkeypatch.setattr(worker_pool, "main", lambda: time.sleep(60))
+    monkeypatch.setattr(subprocess, "Popen", lambda _, **options: start(["sleep", "60"], **options))
+    monkeypatch.setattr(worker_pool, "STOP_SECONDS", 0.5)
+    limits = []
+    kind = Fork if forks else start
+    wait = kind.wait
+    monkeypatch.setattr(kind, "wait", lambda self, timeout=None: limits.append(timeout) or wait(self, timeout))
+    with worker_pool.Pool() as pool:
+        workers = [pool.start_worker([]) for _ in range(2)]
+        while any(os.getsid(worker.pid) != worker.pid for worker in workers):
+            time.sleep(0.01)
+    assert [worker.returncode for worker in workers] == [-signal.SIGKILL] * 2
+    assert limits[1:4] == [None, 0.0, None]
+    assert capsys.readouterr().err.count("a worker did not exit within 0.5 s") == 2
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="starts a shell script")
+@pytest.mark.parametrize("program", ["bin/simulate{node}", "simulate{node}"])
+def test_a_command_starts_the_absolute_path_of_its_program(monkeypatch, tmp_path, program):
+    """The system does not search for the program, since Windows would look in other places than the check."""
+    script = tmp_path / "bin" / "simulate3"
+    script.parent.mkdir()
+    script.write_text("#!/bin/sh\necho 1.5\n")
+    script.chmod(0o755)
+    monkeypatch.setenv("PATH", str(script.parent))
+    lines, start = [], subprocess.Popen
+    monkeypatch.setattr(subprocess, "Popen", lambda line, **options: lines.append(line) or start(line, **options))
+    assert Command([program, "{node}"], tmp_path, None)(np.zeros(2), node=3, seed=0) == 1.5
+    assert lines == [[str(script), "3"]]
+
+
+@pytest.mark.parametrize("is_linux", [True, False])
+def test_an_unnamed_file_leaves_nothing_and_is_not_tried_for_ever(monkeypatch, tmp_path, is_linux):
+    """The file can be written and read. Without write access, the error comes at once, also on Windows."""
+    if not is_linux:
+        monkeypatch.delattr(os, "O_TMPFILE", raising=False)
+    with unnamed_file(tmp_path) as file:
+        file.write(b"a\nb")
+        file.seek(0)
+        assert file.read() == b"a\nb"
+    assert not list(tmp_path.iterdir())
+    attempts = []
+
+    def deny(path, *_):
+        attempts.append(path)
+        raise PermissionError(13, "Permission denied")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", deny)
+        with pytest.raises(PermissionError):
+            unnamed_file(tmp_path)
+    assert len(attempts) <= 2
+
+
+def test_a_csv_table_leaves_its_line_ends_to_the_file(monkeypatch):
+    """Otherwise, Windows would translate them twice, and every second row would be empty."""
+    monkeypatch.setattr(os, "linesep", "\r\n")
+    assert (
+        written(pd.DataFrame({"loss": [1.5]}, index=pd.Index(["a"], name="variant")), "csv") == "variant,loss\na,1.5\n"
+    )
+
+
+@pytest.mark.parametrize(
+    ("platform", "mpi4py", "launchers", "failing"),
+    [
+        ("win32", "4.0", ["mpiexec"], []),
+        ("linux", None, ["mpirun"], ["torch"]),
+        ("linux", "4.0", [], ["torch"]),
+        ("linux", "4.0", ["mpirun"], ["mpi", "torch"]),
+    ],
+)
+def test_the_doctor_only_blames_installed_launchers(monkeypatch, platform, mpi4py, launchers, failing):
+    """A broken launcher is a problem. An absent or unsupported one is not, and neither is a read-only package."""
+    monkeypatch.setattr(doctor, "_examine_machine", lambda tell: {})
+    monkeypatch.setattr(doctor, "_version", lambda name: mpi4py if name == "mpi4py" else "1.0")
+    monkeypatch.setattr(doctor, "candidates", lambda: launchers)
+    monkeypatch.setattr(doctor, "_job_failure", lambda kind: "broken")
+    monkeypatch.setattr(doctor, "usable", lambda folder: folder != Path(doctor.__file__).parent)
+    monkeypatch.setattr(doctor, "sys", SimpleNamespace(platform=platform))
+    monkeypatch.delenv("NUMBA_CACHE_DIR", raising=False)
+    assert doctor.examine()["problems"] == [f"{kind}: broken" for kind in failing]

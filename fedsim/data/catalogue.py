@@ -13,7 +13,6 @@ import importlib.util
 import shutil
 import subprocess
 import sys
-import tempfile
 import urllib.request
 import zipfile
 import zlib
@@ -25,7 +24,7 @@ from pathlib import Path
 
 from fedsim.components import registry
 from fedsim.errors import FedsimError, InputError, did_you_mean
-from fedsim.files import cache_folder
+from fedsim.files import cache_folder, unique_path
 
 
 @dataclass(frozen=True)
@@ -133,12 +132,16 @@ def fetch(name: str) -> Path:
             return target
     _check_is_downloadable(name, origin, target)
     target.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=target.parent, prefix=f".{name}-") as temporary:
-        download_folder = _download_checked_files(name, origin, Path(temporary))
+    temporary = unique_path(target.parent)
+    temporary.mkdir(mode=0o700)
+    try:
+        download_folder = _download_checked_files(name, origin, temporary)
         # A folder cannot be renamed to an existing folder with files. Another process may have stored the same files.
         if target.exists():
             shutil.rmtree(target)
         download_folder.rename(target)
+    finally:
+        shutil.rmtree(temporary, ignore_errors=True)
     return target
 
 

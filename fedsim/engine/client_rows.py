@@ -35,6 +35,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.rows import repeated
 from fedsim.errors import RunError
+from fedsim.files import unnamed_file
 from fedsim.system.memory import memory
 
 Ints = NDArray[np.int64]
@@ -443,7 +444,7 @@ class Space:
         """Return `size` bytes of zeros in an unnamed file. Its descriptor stays open, to reserve disk space later."""
         on_disk = "/var/tmp" if Path("/var/tmp").is_dir() else None
         self._folder = os.environ.get("TMPDIR") or on_disk
-        with self._reporting_disk_errors(size), tempfile.TemporaryFile(dir=self._folder) as file:
+        with self._reporting_disk_errors(size), unnamed_file(Path(self._folder or tempfile.gettempdir())) as file:
             file.truncate(size)
             pages = mmap.mmap(file.fileno(), size)
             self._file_descriptor = os.dup(file.fileno())

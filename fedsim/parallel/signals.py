@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
@@ -20,6 +21,16 @@ def ending_signals() -> list[int]:
     if not is_free:
         return [signal.SIGTERM]
     return [signal.SIGTERM, signal.SIGUSR1]
+
+
+def signal_self(number: int) -> None:
+    """Send a signal to this process, from any thread."""
+    if signal.getsignal(number) == signal.SIG_DFL:
+        # On Windows, `raise_signal` would kill the other threads and unload torch, which waits for their GIL for ever.
+        os.kill(os.getpid(), number)
+    else:
+        # On Windows, `os.kill` would end the process without calling the handler.
+        signal.raise_signal(number)
 
 
 @contextmanager

@@ -13,7 +13,6 @@ import math
 import os
 import re
 import sys
-import tempfile
 import zipfile
 import zlib
 from collections.abc import Container, Iterator, Mapping, Sequence
@@ -25,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.components.trust import distrusting, is_distrusting
 from fedsim.errors import InputError, shell_word
-from fedsim.files import REPLIES, TEMPORARY_SUFFIX, patiently, sha256_of, temporary, whole
+from fedsim.files import REPLIES, TEMPORARY_SUFFIX, patiently, sha256_of, temporary, unnamed_file, whole
 from fedsim.results import growing_arrays, trials
 from fedsim.results.recorder import metrics_hash, read_metrics, rows_hash_of, table_of, write_metrics
 from fedsim.system.memory import without_garbage_collection
@@ -398,7 +397,7 @@ def is_original(folder: Path, facts: Mapping[str, Any]) -> bool:
     folder_stat = folder.stat()
     try:
         # A new file shows which owner this user's files get here. Some file systems give root's files to another user.
-        with tempfile.TemporaryFile(dir=folder) as file:
+        with unnamed_file(folder) as file:
             owner_of_new_files = os.fstat(file.fileno()).st_uid
     except OSError:
         return False

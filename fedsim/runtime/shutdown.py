@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import Stopped
 from fedsim.parallel.machine import COMPILATION
-from fedsim.parallel.signals import ending_signals, handled_by
+from fedsim.parallel.signals import ending_signals, handled_by, signal_self
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -78,7 +78,7 @@ class Advancer:
     def pass_on_signal(self) -> None:
         """Repeat a signal that came too late to pause the run. It must still end the study or the script."""
         if self._signal:
-            signal.raise_signal(self._signal)
+            signal_self(self._signal)
 
     def timing(self, observe: Callable[[float], Observation]) -> Callable[[float], Observation]:
         """Return the function that makes observations. A job measures their time."""

@@ -10,8 +10,10 @@ import atexit
 import gc
 import os
 import signal
+import subprocess
 import sys
 import threading
+import time
 import traceback
 import warnings
 from collections.abc import Callable
@@ -21,6 +23,8 @@ from typing import IO, ClassVar, Self
 import torch
 
 from fedsim.system import processes
+
+POLL_SECONDS = 0.005
 
 
 def may_fork() -> bool:
@@ -108,13 +112,27 @@ class Fork:
         sys.stdout = os.fdopen(1, "w", buffering=1)
         sys.stderr = os.fdopen(2, "w", buffering=1)
 
-    def wait(self) -> int:
-        """Wait until the copy has ended, and return its exit code, or minus the signal that has killed it."""
+    def poll(self) -> int | None:
+        """Return the exit code of the copy, minus the signal that has killed it, or None if it is still running."""
         with self._wait_lock:
             if self.returncode is None:
-                _pid, status = os.waitpid(self.pid, 0)
-                self.returncode = os.waitstatus_to_exitcode(status)
+                pid, status = os.waitpid(self.pid, os.WNOHANG)
+                if pid:
+                    self.returncode = os.waitstatus_to_exitcode(status)
         return self.returncode
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Wait until the copy has ended, and return the result of `poll`.
+
+        Raises:
+            subprocess.TimeoutExpired: it is still running after `timeout` seconds.
+        """
+        started = time.monotonic()
+        while (code := self.poll()) is None:
+            if timeout is not None and time.monotonic() - started >= timeout:
+                raise subprocess.TimeoutExpired(f"process {self.pid}", timeout)
+            time.sleep(POLL_SECONDS)
+        return code
 
     def __enter__(self) -> Self:
         return self

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import astuple
@@ -18,7 +19,7 @@ from typing import IO, Any, NamedTuple
 
 from fedsim.errors import RunError, Stopped
 from fedsim.parallel.machine import free_cores, prepare, visible_gpus
-from fedsim.parallel.signals import stopped_on_sigterm
+from fedsim.parallel.signals import signal_self, stopped_on_sigterm
 from fedsim.results.folder import RunFolder
 from fedsim.results.result import Result
 from fedsim.runtime.object_cache import trim
@@ -26,10 +27,12 @@ from fedsim.study.forks import Fork, may_fork
 from fedsim.study.pending import State, Until, Waiting, claim, is_settled
 from fedsim.study.shipment import Shipment, shipped
 from fedsim.study.siblings import Family
-from fedsim.system.processes import GROUP, pipes_to_parent
+from fedsim.system.processes import GROUP, end, pipes_to_parent
 
 LONG_WAIT_SECONDS = 20.0
 """Seconds of remaining work from which new processes are worth their start, which takes a few seconds each."""
+STOP_SECONDS = 300.0
+"""Seconds in which a worker must exit when it is asked to. It may have to finish a round and save a checkpoint."""
 
 Worker = subprocess.Popen[bytes] | Fork
 Ended = Callable[[Path], None]
@@ -206,6 +209,8 @@ class Pool(ExitStack):
         gpu = min(gpus, key=gpus_of_live_workers.count, default="")  # empty if the runs use no GPU
         worker = self.enter_context(_worker(gpu))
         self._gpus[worker] = gpu
+        # The last callback runs first, so all workers share one time limit.
+        self.callback(_stop_and_wait, list(self._gpus))
         return worker
 
 
@@ -237,8 +242,21 @@ def _worker(gpu: str) -> Iterator[Worker]:
         try:
             yield worker
         finally:
-            _stop(worker)
+            _stop_and_wait([worker])
+
+
+def _stop_and_wait(workers: Sequence[Worker]) -> None:
+    """Ask workers to exit, and wait for them. Kill those that are still running after `STOP_SECONDS`."""
+    for worker in workers:
+        _stop(worker)
+    deadline = time.monotonic() + STOP_SECONDS
+    for worker in workers:
+        try:
+            worker.wait(max(deadline - time.monotonic(), 0.0))
+        except subprocess.TimeoutExpired:
+            end(worker)
             worker.wait()
+            print(f"fedsim: a worker did not exit within {STOP_SECONDS:g} s, so fedsim killed it", file=sys.stderr)
 
 
 def _stop(worker: Worker) -> None:
@@ -324,7 +342,7 @@ def _lines_of_parent(pipe: IO[bytes]) -> Iterator[bytes]:
         for line in pipe:
             lines.put(line)
         lines.put(None)
-        signal.raise_signal(signal.SIGTERM)
+        signal_self(signal.SIGTERM)
 
     threading.Thread(target=read, daemon=True).start()
     while (line := lines.get()) is not None:

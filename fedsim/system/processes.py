@@ -10,7 +10,7 @@ import sys
 import threading
 import weakref
 from contextlib import suppress
-from typing import IO, Any
+from typing import IO, Any, Protocol
 
 is_command_line = False
 """Whether this process runs the `fedsim` command and nothing else, so that it may be copied (see `study/forks.py`)."""
@@ -18,7 +18,13 @@ GROUP = subprocess.CREATE_NEW_PROCESS_GROUP if sys.platform == "win32" else 0
 """`creationflags` for Windows. Together with `start_new_session`, they keep Ctrl-C away from the child process."""
 
 
-def end(process: subprocess.Popen[Any]) -> None:
+class Process(Protocol):
+    """A child process, such as a `subprocess.Popen`."""
+
+    pid: int
+
+
+def end(process: Process) -> None:
     """End a process that has its own session, together with its child processes."""
     if sys.platform == "win32":
         subprocess.run(["taskkill", "/F", "/T", "/PID", str(process.pid)], capture_output=True, check=False)

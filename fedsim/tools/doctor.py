@@ -17,7 +17,7 @@ from fedsim import __version__
 from fedsim.errors import InputError
 from fedsim.files import cache_folder, usable
 from fedsim.parallel.detect import connect
-from fedsim.parallel.launchers import command, finished
+from fedsim.parallel.launchers import candidates, command, finished, mpi_advice
 from fedsim.parallel.machine import prepare
 
 PACKAGES = ("fedsim", "torch", "numpy", "scipy", "numba", "networkx", "cvxpy", "pandas", "pyarrow", "mpi4py")
@@ -36,6 +36,10 @@ def examine(show: Callable[[str], None] | None = None) -> dict[str, Any]:
     problems = [*_missing_packages(facts["versions"]), *_unwritable_caches()]
     jobs = {}
     for kind in ("mpi", "torch"):
+        if reason := _reason_unavailable(kind):
+            jobs[kind] = False
+            tell(f"  {kind + ' jobs':<10} not available (optional). {reason}")
+            continue
         failure = _job_failure(kind)
         jobs[kind] = failure is None
         tell(f"  {kind + ' jobs':<10} {'work' if failure is None else 'fail'}")
@@ -81,15 +85,30 @@ def _missing_packages(versions: dict[str, str | None]) -> list[str]:
 
 def _unwritable_caches() -> list[str]:
     """Return a problem for the cache of fedsim and for that of numba, if it cannot be written."""
-    # By default, numba stores compiled code next to fedsim's source files. This file's folder stands for all of them.
+    from numba.misc.appdirs import user_cache_dir
+
+    # By default, numba stores compiled code next to fedsim's source files, or else in the user's cache. This file's
+    # folder stands for all source folders.
     source_folder = Path(__file__).parent
-    compiled_code_folder = Path(os.environ.get("NUMBA_CACHE_DIR", source_folder))
+    default_folder = source_folder if usable(source_folder) else Path(user_cache_dir("numba"))
+    compiled_code_folder = Path(os.environ.get("NUMBA_CACHE_DIR", default_folder))
     folder_by_variable = {"FEDSIM_CACHE": cache_folder(), "NUMBA_CACHE_DIR": compiled_code_folder}
     problems = []
     for variable, folder in folder_by_variable.items():
         if not usable(folder):
             problems.append(f"{folder} is not writable: set {variable} to a folder that is")
     return problems
+
+
+def _reason_unavailable(kind: str) -> str | None:
+    """Return advice if a launcher is not installed, or if this system does not support it. Neither is a problem."""
+    if sys.platform == "win32":
+        return "On Windows, use WSL"
+    if kind == "mpi" and _version("mpi4py") is None:
+        return "Install mpi4py: pip install mpi4py"
+    if kind == "mpi" and not candidates():
+        return mpi_advice()
+    return None
 
 
 def _job_failure(kind: str) -> str | None:
@@ -122,6 +141,8 @@ def _cuda_device_names() -> list[str]:
     if not torch.cuda.is_available():
         return []
     names = [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())]
+    if sys.platform == "win32":  # torch has no NCCL there.
+        return names
     release = ".".join(str(part) for part in nccl.version())
     return [f"{names[0]} (NCCL {release})", *names[1:]]
 

@@ -99,7 +99,8 @@ def test_doctor_tries_the_launchers_of_this_machine():
     """Two processes under torchrun, and under MPI where there is one, reach each other."""
     facts = doctor.examine()
     assert facts["jobs"]["torch"]
-    assert facts["jobs"]["mpi"] or any(problem.startswith("mpi: ") for problem in facts["problems"])
+    has_mpi = facts["versions"]["mpi4py"] and launchers.candidates()
+    assert facts["jobs"]["mpi"] or not has_mpi or any(problem.startswith("mpi: ") for problem in facts["problems"])
 
 
 @pytest.mark.parametrize(

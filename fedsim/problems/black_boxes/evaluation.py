@@ -9,6 +9,7 @@ import math
 import os
 import pickle
 import shlex
+import shutil
 import subprocess
 import sys
 import traceback
@@ -198,6 +199,13 @@ def serve(name: str, base: str) -> None:
             send(answers, outcome)
 
 
+def find_program(program: str, folder: Path) -> Path | None:
+    """Return the absolute path of an executable program, or None. Look for a path in `folder`, for a name in PATH."""
+    is_path = Path(program).name != program
+    location = shutil.which(str((folder / program).absolute()) if is_path else program)
+    return Path(location).absolute() if location else None
+
+
 class Command:
     """Evaluates a command that reads a point, one number per line, and prints the value as its last line.
 
@@ -251,8 +259,11 @@ class Command:
 
     def _start(self, command: list[str], seed: int) -> subprocess.Popen[str]:
         """Start a command in a separate session, so that fedsim can also end all processes that it starts."""
+        program, *arguments = command
+        # Windows would ignore `cwd`, and search the folder of the base interpreter before PATH.
+        location = find_program(program, self._folder) or program
         return subprocess.Popen(
-            command,
+            [str(location), *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

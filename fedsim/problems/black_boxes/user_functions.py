@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import re
 import shlex
-import shutil
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -33,6 +32,7 @@ from fedsim.problems.black_boxes.evaluation import (
     InThisProcess,
     Outcome,
     Query,
+    find_program,
 )
 from fedsim.problems.parameters import Parameters
 from fedsim.system.generators import seeded
@@ -179,18 +179,11 @@ def _refuse_what_cannot_start(words: list[str], base: Path) -> None:
     for word in words:
         _refuse_unknown_placeholder(word)
     program, *arguments = (word.replace("{node}", "0") for word in words)  # Only the command of client 0 is checked.
-    _refuse_missing_program(program, base)
+    if find_program(program, base) is None:
+        raise InputError(f"problem.command: there is no program {program}, or it is not executable")
     first_operand = next((word for word in arguments if not word.startswith("-")), "")  # as `f.py` in `python -u f.py`
     if first_operand.endswith(SCRIPTS) and not (base / first_operand).exists():
         raise InputError(f"problem.command: there is no file {base / first_operand}")
-
-
-def _refuse_missing_program(program: str, base: Path) -> None:
-    """Raise an InputError unless the program is executable. Look for a path in `base`, for a bare name in PATH."""
-    is_path = Path(program).name != program
-    location = (base / program).absolute() if is_path else program
-    if shutil.which(location) is None:
-        raise InputError(f"problem.command: there is no program {program}, or it is not executable")
 
 
 def _refuse_unknown_placeholder(word: str) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import hashlib
 import os
 import sys
-import tempfile
 import zipfile
 import zlib
 from pathlib import Path
@@ -16,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.files import cache_folder
+from fedsim.files import cache_folder, unique_path
 
 VERSION = 3  # increase this number if the results of a solver change
 
@@ -42,17 +41,18 @@ def load(kind_of_result: str, inputs: tuple[Any, ...]) -> dict[str, np.ndarray] 
 def save(kind_of_result: str, inputs: tuple[Any, ...], arrays: dict[str, np.ndarray]) -> None:
     """Save the arrays for this input. If the cache is not writable, nothing happens."""
     path = _file_of(kind_of_result, inputs)
+    temporary = unique_path(path.parent)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        descriptor, temporary_name = tempfile.mkstemp(dir=path.parent, suffix=".tmp")
+        temporary.touch(mode=0o600, exist_ok=False)
     except OSError:
         return
     try:
-        with open(descriptor, "wb") as file:
+        with temporary.open("wb") as file:
             np.savez(file, sha256=np.array(_hash(arrays)), **arrays)  # type: ignore[arg-type]
-        os.replace(temporary_name, path)
+        os.replace(temporary, path)
     except OSError:  # for example, if the disk is full
-        os.unlink(temporary_name)
+        temporary.unlink()
 
 
 def _hash(arrays: dict[str, np.ndarray]) -> str:
