@@ -1,6 +1,7 @@
 """The folder of a run: its content, its readers, and its protection."""
 
 import json
+import sys
 
 import pytest
 from support.small_runs import BATCHES, EVENTS
@@ -22,8 +23,9 @@ def test_a_folder_holds_what_a_reader_needs(tmp_path):
     assert facts["provenance"] == "paper"
     assert facts["versions"]["torch"]
     assert {c["name"] for c in facts["constants"]} >= {"chi1", "chi2", "gamma"}
+    lock = [] if sys.platform == "win32" else [".lock"]  # On Windows, releasing a lock removes its file.
     assert sorted(p.name for p in (tmp_path / "run").iterdir()) == [
-        ".lock",
+        *lock,
         "checkpoint", "frames.npz", "metrics.parquet", "model.npz", "nodes.npy", "run.json", "scenario.yaml",
     ]  # fmt: skip
 

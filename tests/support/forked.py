@@ -24,7 +24,7 @@ from functools import cache
 # values than the server, it becomes a real interpreter.
 EARLY = ("PYTHON", "NUMBA_", "OMP_", "MKL_", "OPENBLAS_", "CUDA_", "FEDSIM_THREADS", "HOME", "TMPDIR", "LC_", "PMI_")
 LATE = ("PYTHON_EXEC", "PYTHONPATH")  # The latter only counts for the modules that the server has not imported.
-FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+FORWARDED = [each for each in signal.Signals if each.name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2")]
 # Modules that most programs import, many of them only on first use.
 IMPORTS = """
 fedsim.cli.main fedsim.cli.printing fedsim.cli.progress fedsim.study.run fedsim.study.sweep fedsim.results.answer
@@ -41,6 +41,8 @@ ENVIRONMENT = dict(os.environ)  # as it is before any test changes it
 @cache
 def interpreter() -> str:
     """Return the path of the client. Unless this is a fork, the first call starts a server, which ends with it."""
+    if sys.platform == "win32":  # Windows cannot fork.
+        return sys.executable
     if "FORKED_BY" in ENVIRONMENT:
         return ENVIRONMENT["FORKED_BY"]
 

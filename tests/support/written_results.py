@@ -1,6 +1,7 @@
 """Results of runs that were never computed, for tests of tables and figures."""
 
 import json
+import re
 
 import fedsim
 from fedsim.columns import column_of
@@ -38,7 +39,8 @@ def study(folder, runs, **facts):
     names = []
     folder.mkdir(parents=True, exist_ok=True)
     for variant, seed, losses, *options in runs:
-        names.append(f"{variant}-{seed}".replace(" ", ""))
+        # Windows allows none of these characters in the name of a folder.
+        names.append(re.sub(r'[<>:"\\|?*]', lambda match: f"%{ord(match[0]):x}", f"{variant}-{seed}".replace(" ", "")))
         run(folder / names[-1], variant, seed, losses, **(options[0] if options else {}))
     (folder / "study.json").write_text(json.dumps({"name": "made", "claim": "", "runs": names, **facts}))
     return fedsim.load(folder)
