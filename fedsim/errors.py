@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import difflib
+import re
 import shlex
-import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -150,7 +150,15 @@ def quoted(value: object, most: int = 100) -> str:
 
 def shell_word(value: object) -> str:
     """Return a path or a text as one word of a command that the user can paste into the shell of this system."""
-    return subprocess.list2cmdline([str(value)]) if sys.platform == "win32" else shlex.quote(str(value))
+    text = str(value)
+    if sys.platform != "win32":
+        return shlex.quote(text)
+    if re.fullmatch(r"[\w.:/\\=+-]+", text):
+        return text
+    # Between double quotes, cmd leaves & | < > ^ alone. A quote is doubled, since \" would end this protection.
+    # Backslashes only need an escape before a quote, which includes the closing one.
+    escaped = re.sub(r'(\\+)(?="|\Z)', r"\1\1", text).replace('"', '""')
+    return f'"{escaped}"'
 
 
 def printable(text: str) -> str:

@@ -13,13 +13,15 @@ from types import SimpleNamespace
 import numpy as np
 import pandas as pd
 import pytest
+from support.written_results import study
 
 import fedsim
-from fedsim.errors import InputError
+from fedsim.errors import InputError, shell_word
 from fedsim.files import unnamed_file
 from fedsim.parallel.detect import connect
 from fedsim.parallel.signals import handled_by, signal_self
 from fedsim.problems.black_boxes.evaluation import Command
+from fedsim.report import reproduce
 from fedsim.results.comparison.tables import written
 from fedsim.study import worker_pool
 from fedsim.study.forks import Fork
@@ -215,3 +217,32 @@ def test_the_doctor_only_blames_installed_launchers(monkeypatch, platform, mpi4p
     monkeypatch.setattr(doctor, "sys", SimpleNamespace(platform=platform))
     monkeypatch.delenv("NUMBA_CACHE_DIR", raising=False)
     assert doctor.examine()["problems"] == [f"{kind}: broken" for kind in failing]
+
+
+@pytest.mark.parametrize(
+    ("text", "word"),
+    [
+        (r"C:\runs\größe-2", r"C:\runs\größe-2"),
+        ("algorithm.eta=1e+06", "algorithm.eta=1e+06"),
+        ("", '""'),
+        (r"runs\R&D", r'"runs\R&D"'),
+        ("a^2|b>c", '"a^2|b>c"'),
+        ('drop=["a&b", "c"]', '"drop=[""a&b"", ""c""]"'),
+        ("my runs\\", r'"my runs\\"'),
+        (r"a\"b", r'"a\\""b"'),
+    ],
+)
+def test_a_printed_word_is_quoted_for_cmd(monkeypatch, text, word):
+    """The operators of cmd stay between quotes, and the word follows the rules of Microsoft's C library."""
+    monkeypatch.setattr(sys, "platform", "win32")
+    assert shell_word(text) == word
+
+
+def test_a_report_has_no_commands_that_windows_cannot_run(monkeypatch, tmp_path):
+    """On Windows, a report lists the command of every run, and has neither a loop of bash nor `mpirun`."""
+    n_runs = reproduce.MAX_LISTED_COMMANDS + 1
+    result = study(tmp_path, [("a", seed, [1]) for seed in range(n_runs)])
+    for platform, starts in (("linux", ["for s"] * 2), ("win32", ["fedsim run"] * n_runs)):
+        monkeypatch.setattr(reproduce, "sys", SimpleNamespace(platform=platform))
+        lines = [line for _, lines in reproduce.instructions(result).commands for line in lines]
+        assert [" ".join(line.split()[:2]) for line in lines] == starts

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -42,8 +43,9 @@ def instructions(result: Result | StudyResult) -> Instructions:
     simulated_runs = [run for run in runs if run not in real_time_runs]
     if simulated_runs:
         in_one_process = _commands_for_runs(result, simulated_runs, "fedsim run")
-        with_mpi = _commands_for_runs(result, simulated_runs, "mpirun -n 4 fedsim run")
         commands.append(("Each run separately, in one process", in_one_process))
+    if simulated_runs and sys.platform != "win32":
+        with_mpi = _commands_for_runs(result, simulated_runs, "mpirun -n 4 fedsim run")
         commands.append(("With four MPI processes, which gives the same digests", with_mpi))
     if real_time_runs:
         replays = [f"fedsim replay {shell_word(run.folder)}" for run in real_time_runs]
@@ -115,7 +117,8 @@ def _commands_for_runs(result: Result | StudyResult, runs: list[Result], command
     """
     are_all_runs = len(runs) == len(result.runs)  # The loop cannot leave out a folder, such as that of a live run.
     sources = [run.folder if RunFolder(run.folder).is_in_table else run.folder / SCENARIO for run in runs]
-    if len(runs) > MAX_LISTED_COMMANDS and are_all_runs and all(source.name == SCENARIO for source in sources):
+    prefers_loop = len(runs) > MAX_LISTED_COMMANDS and sys.platform != "win32"  # cmd cannot run this loop.
+    if prefers_loop and are_all_runs and all(source.name == SCENARIO for source in sources):
         root = shell_word(result.folder)
         run_folder_name = '$(basename "$(dirname "$s")")'  # The shell variable s is the path of a run's scenario.
         loop = f'for s in {root}/*/{SCENARIO}; do {command} "$s" --folder "again/{run_folder_name}"; done'

@@ -54,8 +54,8 @@ CONVERSIONS = {
     ".rdata": R.format("get(load('{file}'))", "{stem}"),
     ".mat": "python -c \"import numpy, scipy.io; numpy.savez('{stem}.npz', **{{k: v for k, v in"
     " scipy.io.loadmat('{file}').items() if k[0] != '_'}})\"",
-    ".db": "sqlite3 -header -csv '{file}' 'SELECT * FROM name_of_table' > '{stem}.csv'",
-    ".sqlite": "sqlite3 -header -csv '{file}' 'SELECT * FROM name_of_table' > '{stem}.csv'",
+    ".db": 'sqlite3 -header -csv "{file}" "SELECT * FROM name_of_table" > "{stem}.csv"',
+    ".sqlite": 'sqlite3 -header -csv "{file}" "SELECT * FROM name_of_table" > "{stem}.csv"',
 }
 """Commands that convert files in unsupported formats, by file extension."""
 
