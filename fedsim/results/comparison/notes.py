@@ -74,7 +74,8 @@ def dip_notes(result: Result | StudyResult) -> list[str]:
     if not question or question.target is None:
         return []
     goal = (question.metric, question.target, question.highest)
-    at_target = (run for run in result.runs if run.ending.goal and reaching_row(run, *goal) is not None)
+    # A run that has continued to a harder goal has shown whether it stays.
+    at_target = (run for run in result.runs if run.ending.goal and reaching_row(run, *goal) == run.observations - 1)
     names = dict.fromkeys(run.variant for run in at_target if _has_late_setback(run, question))
     if not names:
         return []

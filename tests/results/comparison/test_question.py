@@ -308,6 +308,8 @@ def test_a_tuned_curve_that_may_only_dip_below_the_target_gets_a_note(tmp_path, 
     """A setback at the start does not count, and a run that has continued shows itself whether it stays."""
     curves = {"swinging": [9, 5, 3, 2, 4, 1], "steady": [9, 12, 5, 3, 2, 1]}
     runs = [(name, 0, curve, {"stopped_by": reason}) for name, curve in curves.items()]
+    if select is TO_1:
+        runs.append(("beyond", 0, [9, 1, 0.5, 0.3, 0.4, 0.1], {"stopped_by": "loss <= 0.1"}))
     result = study(tmp_path, runs, select=select | {"choices": []})
     for notes in (fedsim.answer(result).caveats, fedsim.compare(result).attrs["notes"]):
         assert sum(note.startswith("The curves of swinging are unsteady") for note in notes) == is_noted
