@@ -3,10 +3,9 @@ name: baselines
 claim: >-
   Common baselines for logistic regression on a ring of twelve nodes with heterogeneous data. Every step size is tuned
   on other splits of the data, for the fewest gradients to a squared distance of 1e-10. Exact diffusion, NIDS and LEAD
-  need 1,800 gradients, DLM 3,200, and gradient tracking 4,200. LEAD sends a tenth of the bytes, LT-ADMM a third fewer
-  messages, and LED a quarter fewer. DGD does not reach this precision. EXTRA, whose step size is limited by the
-  network, fails on one of three splits with its best step size. Two minutes with `fedsim sweep`, which also makes the
-  figure and the table for a paper.
+  need 1,800 gradients, EXTRA and DLM 3,200, and gradient tracking 4,200. LEAD sends a tenth of the bytes, LT-ADMM a
+  third fewer messages, and LED a quarter fewer. DGD and K-GT do not reach this precision. Two minutes with `fedsim
+  sweep`, which also makes the figure and the table for a paper.
 seed: 0
 seeds: 3
 data_seed: each

@@ -1,9 +1,10 @@
 # yaml-language-server: $schema=../fedsim/schema.json
 name: diloco
 claim: >-
-  Four workers train a small transformer on Python's help texts for 500 steps. Rounds of 10, 100 and 500 local steps
-  of AdamW end at a test loss of 2.43, 2.45 and 2.56. All-reduce ends at 2.36, but sends 10, 100 and 500 times as many
-  bytes. The methods have fixed values, and are not tuned.
+  Four workers train a small transformer on Python's help texts for 500 steps. Rounds of 10, 100 and 500 local steps of
+  AdamW end at a test loss of about 2.45, 2.45 and 2.55. All-reduce ends at about 2.35, but communicates 10, 100 and 500
+  times as often. The texts, and so the figures, differ a little between versions of Python. The methods have fixed
+  values, and are not tuned.
 seed: 0
 topology: {kind: server, n: 4}
 problem:

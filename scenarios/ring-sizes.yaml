@@ -1,9 +1,9 @@
 # yaml-language-server: $schema=../fedsim/schema.json
 name: ring-sizes
 claim: >-
-  Four methods on rings of 8, 16 and 32 nodes, each tuned for every size. EXTRA and NIDS need fewer communications
-  than gradient tracking to a squared distance of 1e-8, and the difference grows with the ring. DGD does not reach
-  this precision.
+  Four methods on rings of 8, 16 and 32 nodes, each tuned for every size. EXTRA and NIDS need fewer communications than
+  gradient tracking to a squared distance of 1e-8, and the difference grows with the ring. Observations in every 20th
+  round suffice for this, although they cannot tell EXTRA from NIDS. DGD does not reach this precision.
 seed: 0
 seeds: 3
 data_seed: each
