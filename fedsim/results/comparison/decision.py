@@ -186,6 +186,10 @@ def _shared_level(standings: Standings) -> float | None:
         level = min(targets) if question.highest else max(targets)
     else:
         level = _common_level(runs, question.metric)
+        # Variants without progress reach no level, and a comparison needs two that do.
+        spreads = (replace(question, target=level).spread(each.runs) for each in undecided)
+        if sum(isinstance(spread, Quartiles) for spread in spreads) < 2:
+            return None
     if level is None or question.target is None:
         return level
     is_easier = level < question.target if question.highest else level > question.target
