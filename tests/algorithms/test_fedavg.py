@@ -223,7 +223,8 @@ def test_bad_nodes_are_given_by_number_drawn_or_refused():
             Attack(nodes).drawn(20, np.random.default_rng(1))
     adversary = Adversary(Attack([1], strength=3.0))
     method = FedAvg(optimiser=SGD(step=0.1))
-    adversary.join(SimpleNamespace(network=None, layout=SimpleNamespace(n=2), problem=images(), algorithm=method))
+    run = SimpleNamespace(network=None, layout=SimpleNamespace(n=2), problem=images(), algorithm=method, features={})
+    adversary.join(run)
     sent = adversary.replaced(torch.ones(2, 1), np.arange(2), np.ones(2, bool))
     assert sent[:, 0].tolist() == [1, -3]
 

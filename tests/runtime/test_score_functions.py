@@ -31,6 +31,7 @@ def scorer(predictions=None, custom=None, layout=None, has_records=True, test_se
         has_records=lambda records, own: has_records,
         predictions=lambda *_: predictions,
     )
+    problem._without_added_term = lambda: problem
     return Scores(problem, layout or Layout(Topology.server(3)), custom or {}, Path())
 
 

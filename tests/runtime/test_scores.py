@@ -77,7 +77,7 @@ def test_scores_of_numbers(score, tmp_path):
     function = {"mae": metrics.mean_absolute_error, "r2": metrics.r2_score, "auc": metrics.roc_auc_score}[score]
     x, y = data["validation"]
     assert result.metrics[f"validation_{score}"].iloc[-1] == pytest.approx(
-        function(y, result.model()(x).detach()[:, 0])
+        function(y, result.model()(x).detach()[:, 0].sigmoid())
     )
 
 
