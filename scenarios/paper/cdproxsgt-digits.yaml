@@ -2,11 +2,11 @@
 name: cdproxsgt-digits
 claim: >-
   A small network on label-sorted digits on a ring of five nodes (step size 0.05, batches of 8, gamma 0.5). With equal
-  samples, the loss of CDProxSGT differs by at most 1 % from that of the uncompressed method. It sends a third (top 30
-  % of each tensor), a ninth (top 10 %), an eighth (scaled QSGD) and a sixtieth (signs) of the bytes. CHOCO-SGD, which
-  has no tracking, sends half as much, and its loss is about 5 % higher (on Fashion-MNIST, it is far worse).
-  BEER with the same batches equals CDProxSGT.
-  Two minutes. The methods have fixed values, and are not tuned.
+  samples, the loss of CDProxSGT differs by at most 1 % from that of the uncompressed method. It sends a third (top 30 %
+  of each tensor), a ninth (top 10 %), an eighth (scaled QSGD) and a sixtieth (signs) of the bytes. CHOCO-SGD, which has
+  no tracking, sends half as much, and its loss is about 5 % higher (on Fashion-MNIST, it is far worse). BEER with the
+  same batches equals CDProxSGT. One minute. The methods have fixed values, and are not tuned.
+question: {metric: loss}
 seed: 0
 seeds: 3
 topology: {kind: ring, n: 5}
