@@ -301,7 +301,8 @@ def test_the_advice_names_the_variants_that_can_still_be_extended(tmp_path):
     """The extension of one variant has diverged, and the other variant was not extended."""
     study = quadratic_study(tmp_path, "extra", seeds=1, slow=0.002, waiting=0.004, unstable=0.11)
     extend_variant(study, "unstable", 10000)
-    (note,) = extend_variant(study, "slow", 40).caveats
+    note, offer = extend_variant(study, "slow", 40).caveats
+    assert "\nfedsim compare " in offer
     assert note.endswith("of unstable has diverged. Increase schedule.horizon of waiting for a fair comparison.")
 
 

@@ -71,6 +71,7 @@ def asking(folder, level):
     """Return the answer of the same runs in a study that asks for the bytes to a level."""
     facts = json.loads((folder / "study.json").read_text())
     facts["question"] = {"metric": "distance", "best": "lowest", "to": f"distance={level}", "cost": "bytes"}
+    facts["question"]["is_default"] = True
     (folder / "study.json").write_text(json.dumps(facts))
     return fedsim.answer(folder)
 
