@@ -192,7 +192,8 @@ def test_an_earlier_folder_keeps_its_reading_of_a_listed_category(monkeypatch):
     resumed = fedsim.resume("old")
     assert resumed.digest == with_gaps.digest != fedsim.run(sections).digest
     ODD.replace({"F": ""}).to_csv("gaps.csv", index=False)
-    np.testing.assert_array_equal(resumed.predict_proba("site2.csv"), with_gaps.predict_proba("gaps.csv"))
+    with pytest.warns(UserWarning, match="missing cells are filled as in training: 'sex' in 55 of 120 rows"):
+        np.testing.assert_array_equal(resumed.predict_proba("site2.csv"), with_gaps.predict_proba("gaps.csv"))
 
 
 def test_each_kind_of_note_has_its_total_and_its_worst_site():
