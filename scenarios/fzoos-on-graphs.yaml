@@ -2,10 +2,10 @@
 name: fzoos-on-graphs
 claim: >-
   FZooS reaches a squared distance of 0.001 with 12 % more queries on a ring than with a server, and with 6 % more on
-  the Abilene network. For this, it mixes 10 and 13 times in each exchange, and a round sends 10 and 17 times the bytes:
-  `fedsim compare FOLDER --at round=1 --columns bytes`. After 20 rounds on the ring, the median is 0.00044, and 0.005
-  with one mixing. The step sizes are the defaults. `suite/attack` and `suite/black-box` have tuned rivals. (Five
-  minutes.)
+  the Abilene network, which is no clear difference. All three first arrive there much earlier, and leave it again. For
+  this, it mixes 10 and 13 times in each exchange, and a round sends 10 and 17 times the bytes: `fedsim compare FOLDER
+  --at round=1 --columns bytes`. After 20 rounds on the ring, the median is 0.00044, and 0.005 with one mixing. The step
+  sizes are the defaults. `suite/attack` and `suite/black-box` have tuned rivals. (Five minutes.)
 question: {to: distance=1e-3, cost: queries}
 seeds: 3
 data_seed: each

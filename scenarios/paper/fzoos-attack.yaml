@@ -1,9 +1,10 @@
 # yaml-language-server: $schema=../../fedsim/schema.json
 name: fzoos-attack
 claim: >-
-  Black-box attacks on the digit models of ten clients. After 2,230 function values, the perturbation of FZooS
-  deceives all of them; that of FedZO needs about 6,300 (medians over five images). FedZO sends a twentieth of the
-  bytes. Two minutes. The methods have fixed values, whereas `suite/attack` tunes them.
+  Black-box attacks on the digit models of ten clients. After 2,230 function values, the perturbation of FZooS deceives
+  all of them; that of FedZO needs about 6,300 (medians over five images). FedZO sends a twentieth of the bytes. Three
+  minutes. The methods have fixed values, whereas `suite/attack` tunes them.
+question: {to: success=1, cost: queries}
 seed: 0
 seeds: 5
 data_seed: each
