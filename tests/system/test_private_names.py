@@ -19,7 +19,6 @@ SOURCES_WITH_SILENT_NAMES = {
     "torch/nn/parallel/distributed.py": "_pre_forward _comm_hooks _ddp_params_and_buffers_to_ignore",
     "torch/amp/grad_scaler.py": "_step_supports_amp_scaling",
     "torch/autograd/function.py": "_forward_cls",
-    "torch/utils/_python_dispatch.py": "_should_skip_dynamo",
     "torch/_dynamo/eval_frame.py": "_orig_mod",
     "torch/distributed/fsdp/_flat_param.py": "_is_flat_param",
     "torch/distributed/fsdp/_common_utils.py": "_fsdp_wrapped_module",
@@ -27,6 +26,8 @@ SOURCES_WITH_SILENT_NAMES = {
     "accelerate/hooks.py": "_hf_hook",
     "peft/peft_model.py": "_peft_config",
 }
+if torch.__version__ >= "2.13":  # Version 2.10 does not have this name yet.
+    SOURCES_WITH_SILENT_NAMES["torch/utils/_python_dispatch.py"] = "_should_skip_dynamo"
 # Without these, fedsim is silently slower, or needs more memory.
 ATTRIBUTES_OF_SHORTCUTS = {
     "torch": (torch, "_lazy_clone"),
