@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Literal, NamedTuple, Self
 import torch
 
 from fedsim.algorithms.dproxsgt import WithUpdateRule
-from fedsim.algorithms.steps import clipped, quality_constants
+from fedsim.algorithms.steps import clipped, only_fields, quality_constants
 from fedsim.api.algorithm import Auto, Constant, Draws, Oracle, Setting
 from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Positive, Share
@@ -171,6 +171,8 @@ class Compressed(WithUpdateRule):
 
         `copy` is the public copy of v: the approximation that the neighbours have built from the messages so far.
         `name` identifies these copies and the compressor's random numbers.
+
+        To free the old copy before the exchange, delete it between this call and the `await`.
         """
         packet = compressed(compressor, torch.sub(v, copy, out=empty_rows(v)), rng, name, self._sizes)
         copy = torch.add(copy, packet.dense, out=empty_rows(v))  # `dense` is the difference after decompression
@@ -314,6 +316,7 @@ class CDProxSGT(Compressed):
 
         The public copies, which the neighbours know, start at 0. With `copies: x0`, those of the models start at x0.
         """
+        x0 = x0.clone()  # It is a view of the models of all blocks, of which the first round could not free a part.
         zero = torch.zeros_like(x0)
         public_x = x0 if self.copies == "x0" else zero
         moments = self.optimiser.start(x0)
@@ -323,18 +326,23 @@ class CDProxSGT(Compressed):
         """Update and gossip the tracker y of the mean gradient, then do the same for the model x.
 
         `y_hat` and `x_hat` are the public copies of y and x, which neighbours build from the compressed messages.
+        `only_fields` and `del` do not affect the result: they free memory, which large models need for the exchanges.
         """
+        s = only_fields(s, "x", "y", "g", "x_hat", "y_hat", "moments")
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         y_before_gossip = s.y + g - s.g
         compress_y = self.compress if self.compress_y is None else self.compress_y
-        y_hat, mixed_y_hat = await self._update_and_mix_copies(compress_y, y_before_gossip, s.y_hat, rng, "compress y")
+        exchange = self._update_and_mix_copies(compress_y, y_before_gossip, s.y_hat, rng, "compress y")
+        del s.y, s.g, s.y_hat
+        y_hat, mixed_y_hat = await exchange
         y = _gossip_step(y_before_gossip, self.gamma_y, mixed_y_hat, y_hat)
+        del y_before_gossip, mixed_y_hat
 
         before_prox, moments = self.optimiser(s.x, y, s.moments, k, self.eta)
         x_before_gossip = self._prox_after_step(before_prox, moments, k, f)
-        x_hat, mixed_x_hat = await self._update_and_mix_copies(
-            self.compress, x_before_gossip, s.x_hat, rng, "compress x"
-        )
+        exchange = self._update_and_mix_copies(self.compress, x_before_gossip, s.x_hat, rng, "compress x")
+        del s, before_prox
+        x_hat, mixed_x_hat = await exchange
         x = _gossip_step(x_before_gossip, self.gamma_x, mixed_x_hat, x_hat)
         return CDProxSGTState(x=x, y=y, g=g, x_hat=x_hat, y_hat=y_hat, half=x_before_gossip, moments=moments)
 
@@ -396,24 +404,15 @@ class ChocoSGD(Compressed):
 
         `x_hat` is the public copy of a node's model, which its neighbours build from the compressed messages.
         """
+        s = only_fields(s, "x", "x_hat", "moments")
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         before_prox, moments = self.optimiser(s.x, g, s.moments, k, self.eta)
         before_gossip = self._prox_after_step(before_prox, moments, k, f)
-
-        # Large models need the memory of the old state for the exchange. So pass `s.x_hat` to the coroutine first,
-        # then free the old state, and only then start the exchange by awaiting it.
-        pending_exchange = self._update_and_mix_copies(self.compress, before_gossip, s.x_hat, rng, "compress x")
-        del g, before_prox
-        self._free_old_state(s)
-        x_hat, mixed_x_hat = await pending_exchange
+        exchange = self._update_and_mix_copies(self.compress, before_gossip, s.x_hat, rng, "compress x")
+        del s, g, before_prox
+        x_hat, mixed_x_hat = await exchange
         x = _gossip_step(before_gossip, self.gamma, mixed_x_hat, x_hat)
         return ChocoState(x=x, x_hat=x_hat, half=before_gossip, moments=moments)
-
-    def _free_old_state(self, s: ChocoState) -> None:
-        """Free the memory of the old models, unless a subclass overrides `round` and may still read them."""
-        is_round_overridden = type(self).round is not ChocoSGD.round
-        if not is_round_overridden:
-            del s.x, s.x_hat, s.half
 
 
 @dataclass
@@ -489,10 +488,16 @@ class BEER(Compressed):
         `x_hat` and `v_hat` are public copies, which neighbours build from the messages. `s.x_sum` and `s.v_sum` are the
         weighted means of these copies over a node's neighbourhood.
         """
+        s = only_fields(s, "x", "v", "g", "x_hat", "v_hat", "x_sum", "v_sum", "moments")
         x_after_gossip = s.x + float(self.gamma) * (s.x_sum - s.x_hat)
         x, moments = self.optimiser(x_after_gossip, s.v, s.moments, k, self.eta)
-        x_hat, mixed_x_hat = await self._update_and_mix_copies(self.compress, x, s.x_hat, rng, "compress x")
+        exchange = self._update_and_mix_copies(self.compress, x, s.x_hat, rng, "compress x")
+        del s.x, s.x_hat, s.x_sum, s.moments, x_after_gossip
+        x_hat, mixed_x_hat = await exchange
+
         g = clipped(f.gradient(x, self.batch, rng), self.clip)
         v = s.v + float(self.gamma) * (s.v_sum - s.v_hat) + g - s.g
-        v_hat, mixed_v_hat = await self._update_and_mix_copies(self.compress, v, s.v_hat, rng, "compress v")
+        exchange = self._update_and_mix_copies(self.compress, v, s.v_hat, rng, "compress v")
+        del s
+        v_hat, mixed_v_hat = await exchange
         return BEERState(x=x, v=v, g=g, x_hat=x_hat, v_hat=v_hat, x_sum=mixed_x_hat, v_sum=mixed_v_hat, moments=moments)

@@ -11,7 +11,7 @@ import torch
 from fedsim.algorithms.mixings import count_mixings, many_mixings_notes, mixed
 from fedsim.algorithms.optimisers import PLAIN, UpdateRule, fitted
 from fedsim.algorithms.proximal import notes_on_prox, prox_after
-from fedsim.algorithms.steps import clipped
+from fedsim.algorithms.steps import clipped, only_fields
 from fedsim.algorithms.variance_reduction import PLAIN as PLAIN_GRADIENT
 from fedsim.algorithms.variance_reduction import Estimator
 from fedsim.api.algorithm import Auto, Constant, Draws, Oracle, Provenance, Sampling, Setting, SyncAlgorithm
@@ -175,13 +175,14 @@ class DProxSGT(WithUpdateRule):
         The option `order` selects the sequence. Only `atc` steps along the mixed tracker, which needs a second message.
         The other two orders step along the unmixed tracker, which the class docstring calls h.
 
-        The field `half` of the state keeps the models right after the prox, whose zeros are exact. `_free_fields` and
+        The field `half` of the state keeps the models right after the prox, whose zeros are exact. `only_fields` and
         `del` do not affect the result: they free memory, which large models need for the exchanges.
         """
+        s = only_fields(s, "x", "y", "g", "moments", "memory")
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         g = clipped(g, self.clip)
         unmixed_y = s.y + g - s.g
-        self._free_fields(s, "y", "g", "half")
+        del s.y, s.g
 
         if self.order == "diging":  # mix x and y in one message, then step
             mixed_x, y = await self._mix_both(s.x, unmixed_y)
@@ -193,21 +194,9 @@ class DProxSGT(WithUpdateRule):
         else:  # atc (adapt, then combine): mix y, step along it, then mix x
             y = await mixed(unmixed_y, self.gossip)
             after_prox, moments = self._proximal_step(s.x, y, s.moments, k, f)
-            self._free_fields(s, "x")
-            del unmixed_y
+            del s.x, unmixed_y
             x = await mixed(after_prox, self.gossip)
         return TrackedState(x=x, y=y, g=g, half=after_prox, moments=moments, memory=memory)
-
-    def _free_fields(self, old_state: TrackedState, *names: str) -> None:
-        """Delete fields of the old state, whose memory large models need.
-
-        The fields stay if a subclass overrides `round`, because that round may still read them.
-        """
-        is_round_overridden = type(self).round is not DProxSGT.round
-        if is_round_overridden:
-            return
-        for name in names:
-            delattr(old_state, name)
 
     def _proximal_step(
         self, x: torch.Tensor, direction: torch.Tensor, moments: Any, k: int, f: Oracle

@@ -12,7 +12,7 @@ from fedsim.algorithms.aggregation import Aggregating
 from fedsim.algorithms.dproxsgt import WithUpdateRule, nonzeros, step_constants
 from fedsim.algorithms.optimisers import PLAIN, ModelUpdateRule, fitted
 from fedsim.algorithms.proximal import notes_on_prox, prox_after
-from fedsim.algorithms.steps import clipped
+from fedsim.algorithms.steps import clipped, only_fields
 from fedsim.api.algorithm import Constant, Draws, Oracle, Provenance, Sampling, Setting, SyncAlgorithm
 from fedsim.api.ranges import Count, Positive, Share
 from fedsim.api.requests import Mean, Mix, Rows, Shared
@@ -226,6 +226,7 @@ class DecentralizedSGD(WithUpdateRule):
 
     async def round(self, s: HalfState, k: int, f: Oracle, rng: Draws) -> HalfState:
         """Take a proximal gradient step, and mix the models with the neighbours before or after it."""
+        s = only_fields(s, "x", "moments")
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         # A network may change its own parameters while it computes g, and may leave some tensors without a gradient.
         side_effects = f.take_pass()
@@ -237,17 +238,10 @@ class DecentralizedSGD(WithUpdateRule):
         # Mixing a large model needs much memory, so each tensor is freed after its last use.
         del g
         after_prox = self._prox_after_step(x, moments, k, f)
-        del x
-        self._free_old_state(s)
+        del x, s.x
 
         next_x = await Mix(after_prox) if self.order == "step_first" else after_prox
         return HalfState(x=next_x, half=after_prox, moments=moments)  # `half` is kept for the metrics of sparsity
-
-    def _free_old_state(self, s: HalfState) -> None:
-        """Free the memory of the old models, unless a subclass overrides `round` and may still read them."""
-        is_round_overridden = type(self).round is not DecentralizedSGD.round
-        if not is_round_overridden:
-            del s.x, s.half
 
 
 @dataclass

@@ -1,7 +1,8 @@
-"""Functions that many synchronous methods use: gradient clipping, and constants that describe a compressor."""
+"""Functions that many synchronous methods use to clip gradients, to free old states, and to describe a compressor."""
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -20,6 +21,15 @@ def clipped(g: torch.Tensor, limit: float | None) -> torch.Tensor:
     if bool((factor == 1).all()):
         return g
     return g * factor[:, None].to(g.dtype)
+
+
+def only_fields(state: Any, *names: str) -> Any:
+    """Return a new object with these fields of a state, so that a round can free the memory of a large model early.
+
+    The engine gives a round the last reference to its state. So `s = only_fields(s, "x")` frees all other fields, and a
+    later `del s.x` frees this one. A caller that still holds the state, such as a subclass's round, keeps all of it.
+    """
+    return SimpleNamespace(**{name: getattr(state, name) for name in names})
 
 
 def quality_constants(quality: Quality, of: str = "") -> tuple[Constant, ...]:

@@ -1,7 +1,8 @@
 """DProxSGT and its relatives: published-form traces on a lasso without random numbers, invariants, special cases."""
 
+import weakref
 from dataclasses import dataclass
-from types import SimpleNamespace
+from types import SimpleNamespace, coroutine
 
 import numpy as np
 import pytest
@@ -16,6 +17,7 @@ from fedsim.api.algorithm import Sampling
 from fedsim.api.problem import Problem
 from fedsim.compression import QSGD, Identity, LowPrecision, Natural, RandomK, Sign, TopK
 from fedsim.parallel.layout import Layout
+from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.problems.composite import L1, Box, Nothing, Term
 from fedsim.problems.regularised import Regularised
 from fedsim.runtime.setting import RunSetting
@@ -541,16 +543,28 @@ def test_nodes_count_alike_however_many_records_they_have(tmp_path):
     assert noisy.metrics["gradients"].iloc[-1] == 5 * 800
 
 
-def test_subclasses_can_read_the_old_state_after_the_round():
-    """The round frees a part of the old state only if no subclass can read it afterwards."""
+@pytest.mark.parametrize("method", [DecentralizedSGD, DProxSGT, ChocoSGD, CDProxSGT, BEER])
+@pytest.mark.parametrize("holds_state", [False, True])
+def test_a_round_frees_the_old_state_unless_its_caller_holds_it(method, holds_state):
+    """A subclass can read all old fields after the round. Otherwise, their memory is free before the last exchange."""
+    is_kept = {}
 
-    class Logged(DProxSGT):
-        async def round(self, s, k, f, rng):
-            after = await super().round(s, k, f, rng)
-            seen.append(float((after.y - s.y).norm()))
-            return after
+    class Watched(method):
+        @coroutine
+        def round(self, s, k, f, rng):
+            old = {name: weakref.ref(value) for name, value in vars(s).items() if value is not None}
+            inner = super().round(s, k, f, rng)
+            if not holds_state:
+                del s
+            answer = None
+            while True:
+                try:
+                    request = inner.send(answer)
+                except StopIteration as end:
+                    return end.value
+                is_kept.update({name: reference() is not None for name, reference in old.items()})
+                answer = yield request
 
-    seen = []
-    played(Logged(0.01), 2)
-    assert len(seen) == 2
-    assert min(seen) > 0
+    # The checks of custom methods hold small tensors.
+    played(Watched(0.01), 2, problem=Quadratic(np.ones((3, 50_000)), np.ones((3, 50_000))), topology="ring:3")
+    assert set(is_kept.values()) == {holds_state}

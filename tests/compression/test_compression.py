@@ -207,8 +207,9 @@ def test_top_k_keeps_the_largest_and_the_first_of_equals():
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize(("rows", "dim", "k"), [(20, 10, 3), (3000, 10, 3), (3, 128, 5), (3, 130, 1), (9, 200, 30)])
-def test_top_k_of_small_and_large_arrays_equals_a_stable_sort(rows, dim, k, dtype):
+def test_top_k_of_small_and_large_arrays_equals_a_stable_sort(rows, dim, k, dtype, monkeypatch):
     """This holds with ties and with nan, which counts as infinite. The counted bytes are those of the encoded rows."""
+    monkeypatch.setattr("fedsim.compression.largest._MOST_SEARCHED", 1000)
     values = np.random.default_rng(0).choice([-np.inf, -2, -0.0, 0.5, 2, 3, np.nan], (rows, dim))
     values[0] = np.arange(dim)
     packet = packed({"kind": "top_k", "k": k}, torch.from_numpy(values).to(dtype))
