@@ -25,11 +25,11 @@ def digest(state: Mapping[str, NDArray], hashes: Mapping[str, NDArray[np.uint8]]
     """
     sha256 = hashlib.sha256()
     for name in sorted(state):
-        array = np.ascontiguousarray(state[name])
+        array = np.asarray(state[name])
         row_shape = array.shape[1:]
         sha256.update(f"{name}|{array.dtype.str}|{row_shape}|".encode())
         has_row_per_node = name in hashes
-        sha256.update(hashes[name].tobytes() if has_row_per_node else array.data)
+        sha256.update(hashes[name].tobytes() if has_row_per_node else np.ascontiguousarray(array).data)
     nonzero_counts = {name: count for name, count in sorted(counts.items()) if count}
     sha256.update(json.dumps(nonzero_counts).encode())
     return sha256.hexdigest()

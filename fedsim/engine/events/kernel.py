@@ -945,6 +945,7 @@ def _outputs(v, last, now, compiled_flow, weights, out):  # pragma: no cover - c
     k = len(weights)
     exponential = np.empty(k * k)
     evolved_weights = np.empty(k)
+    sums = np.empty(min(TILE, v.shape[2]))
     for i in range(v.shape[0]):
         for a in range(k):
             evolved_weights[a] = weights[a]
@@ -956,15 +957,21 @@ def _outputs(v, last, now, compiled_flow, weights, out):  # pragma: no cover - c
                 evolved_weights[b] = 0.0
                 for a in range(k):
                     evolved_weights[b] += weights[a] * exponential[a * k + b]
-        out[i] = 0.0
-        for b in range(k):
-            if evolved_weights[b] != 0.0:
-                for coordinate in range(v.shape[2]):
-                    out[i, coordinate] += evolved_weights[b] * v[i, b, coordinate]
+        # Sums have double precision, and are rounded once. Only a tile of them is stored at a time.
+        for begin in range(0, v.shape[2], TILE):
+            out_tile = out[i, begin : begin + TILE]
+            sums[:] = 0.0
+            for b in range(k):
+                if evolved_weights[b] != 0.0:
+                    tile = v[i, b, begin : begin + TILE]
+                    for c in range(len(tile)):
+                        sums[c] += evolved_weights[b] * tile[c]
+            for c in range(len(out_tile)):
+                out_tile[c] = sums[c]
 
 
-def outputs(state: State, flow: Flow, weights: Reals, now: float) -> Reals:
-    """Return `weights . exp(A (now - last_i)) v_i` of every row, `[rows, dim]`."""
-    out = np.empty((state.v.shape[0], state.v.shape[2]))
+def outputs(state: State, flow: Flow, weights: Reals, now: float) -> NDArray:
+    """Return `weights . exp(A (now - last_i)) v_i` of every row, `[rows, dim]`, in the type of the state."""
+    out = np.empty((state.v.shape[0], state.v.shape[2]), state.v.dtype)
     _outputs(state.v, state.last, now, flow.compiled, weights, out)
     return out

@@ -576,7 +576,7 @@ class Events(Runner):
         if self._output != "flowed":
             # `kernel.outputs` evolves each node from its last event to `now`. With both times at 0, nothing evolves.
             state, now = state._replace(last=np.zeros_like(state.last)), 0.0
-        x = torch.from_numpy(kernel.outputs(state, self._flow, self._table.output, now)).to(self._x0.dtype)
+        x = torch.from_numpy(kernel.outputs(state, self._flow, self._table.output, now))
         # A dual method works with dual variables, which the dual gradient converts to models.
         return self._problem.dual_gradient(x, self._layout.nodes) if self._table.dual else x
 

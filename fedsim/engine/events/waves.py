@@ -133,6 +133,10 @@ class Waves:
                 first_non_finite = non_finite_in_pass
                 # Drop the later events. The earlier ones must still run, because one of them may diverge, too.
                 remaining = remaining[remaining < non_finite_in_pass]
+        if not self._compiled_gradient:  # Metrics may follow, which can use the memory of these two models.
+            buffers = self._nodes.buffers
+            untouched = buffers._replace(x=np.empty_like(buffers.x), g=np.empty_like(buffers.g))
+            self._nodes = self._nodes._replace(buffers=untouched)
         return first_non_finite if first_non_finite < len(batch.time) else -1
 
     def run_ready_events(self, batch: Batch, remaining: Ints) -> tuple[Ints, int]:
@@ -202,8 +206,14 @@ class Waves:
         """
         rows = self._wave.row[:n_awaited]
         points = torch.from_numpy(self._wave.point[:n_awaited])
+        # The problem may keep its points. A new large buffer also takes no memory until the next pass writes to it.
+        self._wave = self._wave._replace(point=np.empty_like(self._wave.point))
         events = self._wave.event[:n_awaited]
         is_dual = batch.second_row[events] != NO_PEER  # Only an exchange has a second row.
+        if not is_dual.any():  # Selecting rows would copy the points and the gradients of a large model.
+            primal = self._gradients.primal(rows, points, self._state.gradients[rows])
+            return np.require(torch.as_tensor(primal).expand_as(points).numpy(), self._wave.point.dtype, "CW")
+
         is_primal = ~is_dual
         gradients = np.empty_like(self._wave.point[:n_awaited])
         if is_primal.any():
@@ -212,8 +222,7 @@ class Waves:
             gradients[is_primal] = self._gradients.primal(
                 primal_rows, points[torch.from_numpy(is_primal)], n_earlier_gradients
             )
-        if is_dual.any():
-            gradients[is_dual] = self._gradients.dual(rows[is_dual], points[torch.from_numpy(is_dual)])
+        gradients[is_dual] = self._gradients.dual(rows[is_dual], points[torch.from_numpy(is_dual)])
         return gradients
 
 
