@@ -1,4 +1,4 @@
-"""The content of a script's objects, of which a scenario only has the names.
+"""The content of a script's objects and of a custom model's frozen weights, of which a scenario only has the names.
 
 It goes into the seed of private noise. `run.json` has a hash for each of its parts, which a resumed run compares, as
 do the ranks of a job.
@@ -20,6 +20,7 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 from fedsim.data.batches import Originals, Unloaded
 from fedsim.data.record_lists import RecordLists
 from fedsim.data.sparse_features import is_sparse
+from fedsim.problems.build import network_of
 from fedsim.problems.held_out import records_of
 from fedsim.runtime.description import description
 
@@ -27,16 +28,19 @@ if TYPE_CHECKING:
     from fedsim.data.records import Data
     from fedsim.runtime.prepared import Prepared
 
-_WITHOUT_CODE = "data", "graph"  # The hashes of the other parts depend on the versions of Python and the libraries.
+# The hashes of the other parts depend on the versions of Python and the libraries.
+_WITHOUT_CODE = "data", "graph", "frozen weights"
 _MOST_PARTS = 1000
 
 
 def hashed_inputs(p: Prepared) -> dict[str, str]:
-    """Return a hash for each part that comes from objects: method, graph, problem, model, functions and data."""
+    """Return a hash for each part: method, graph, problem, model, functions, data and frozen weights."""
     # Every run pays for this, and a checksum notices accidents in half the time of SHA-256.
     hashes: dict[str, int] = {}
     for part, content in contents(p, for_noise=False):
         hashes[part] = zlib.crc32(as_bytes(content), hashes.get(part, 0))
+    if (network := network_of(p.problem)) and network.frozen_checksum is not None:
+        hashes["frozen weights"] = network.frozen_checksum
     return {part: f"{hashed:08x}" for part, hashed in hashes.items()}
 
 
@@ -70,13 +74,13 @@ def compared_inputs(recorded: Mapping[str, Any], facts: Mapping[str, Any]) -> di
     """
     before = recorded.get("inputs", {})
     comparable = [part for part in before if part in _WITHOUT_CODE or recorded.get("versions") == facts["versions"]]
-    changed = {part for part in comparable if before[part] != facts["inputs"].get(part)}
+    changed = {part for part in comparable if before[part] != facts.get("inputs", {}).get(part)}
     parts = sorted(changed.union(recorded.get("changed_inputs", ())))
     if not parts:
         return {}
     note = (
         f"the run was resumed with changed objects ({', '.join(parts)}), so its results may mix two experiments. To"
-        " avoid this, pass equal objects, and seed random splits"
+        " avoid this, pass equal objects, and seed random splits and weights"
     )
     if "privacy" in recorded:
         note += ". The privacy guarantee assumes equal objects"
@@ -105,7 +109,7 @@ def contents(p: Prepared, for_noise: bool) -> Iterator[tuple[str, Any]]:
         yield "graph", description([graph.n, *arrays])
     if provided.problem is None:
         return
-    from fedsim.problems.network import Network
+    from fedsim.problems.network import RECORD_ARGUMENTS, Network
 
     section = p.scenario.given["problem"]
     if isinstance(section, Mapping):  # Only its data are objects: arrays, or a frame.
@@ -141,7 +145,7 @@ def contents(p: Prepared, for_noise: bool) -> Iterator[tuple[str, Any]]:
         yield "data", parts.records if isinstance(parts, RecordLists) else description(parts)
         if not for_noise and isinstance(data.features, Unloaded) and isinstance(provided.problem, Network):
             arguments = provided.problem._constructor_arguments
-            for name in sorted(arguments.keys() - provided.problem._settings().keys()):
+            for name in RECORD_ARGUMENTS:
                 yield "data", description(_without_reading(arguments[name]))
 
 

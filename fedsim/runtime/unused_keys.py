@@ -15,6 +15,7 @@ from fedsim.algorithms.sgd import AllReduceSGD
 from fedsim.algorithms.spaces import WORK
 from fedsim.api.algorithm import DynamicsAlgorithm, SyncAlgorithm
 from fedsim.api.problem import has_user_code
+from fedsim.problems.build import network_of
 from fedsim.problems.parameters import ModelKeys, OnRecords
 from fedsim.scenario.combinations import NO_NEIGHBOURS, reason_for_no_mixing
 
@@ -176,6 +177,8 @@ def _unused_keys_with_reasons(p: Prepared) -> Iterator[tuple[str, str]]:
     if isinstance(p.algorithm, DiLoCo):
         yield from _unused_diloco_keys(p.algorithm)
     yield from _unused_problem_keys(p)
+    if p.scenario.record.get("batch") and not network_of(p.problem):
+        yield "record.batch", "it only applies to a Network and to problem.kind: module"
 
 
 def _unused_timing_keys(p: Prepared) -> Iterator[tuple[str, str]]:

@@ -90,6 +90,7 @@ class Scenario:
             `system/earlier_inputs.py` lists. Its gossip has a unit that ignores slow links, weights that ignore
             absences, and schedules that count each node's gradients.
         predates_0_10: True for a run that a version before 0.10.0 started. It keeps its reading of files.
+        predates_0_11: True for a run that a version before 0.11.0 started. It keeps its batches of metrics.
     """
 
     name: str
@@ -122,6 +123,7 @@ class Scenario:
     equalises_speeds: bool = True
     predates_0_8: bool = False
     predates_0_10: bool = False
+    predates_0_11: bool = False
     sets_timeout: bool = False
     sets_weights: bool = False
     node_hashes: Mapping[str, str] = field(default_factory=dict)
@@ -158,6 +160,7 @@ class Scenario:
             node_hashes=facts.get("node_files", {}),
             predates_0_8=facts.get("predates_0_8", True),
             predates_0_10=facts.get("predates_0_10", True),
+            predates_0_11=facts.get("predates_0_11", True),
             pairs_by_name=facts["topology"].get("pairs_by_name", False),
             equalises_speeds=facts.get("equalises_speeds", False),
         )

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import InputError, RunError
+from fedsim.problems.build import network_of
 from fedsim.results.folder import RunFolder
 from fedsim.runtime.build import prepare
 from fedsim.runtime.parameters import Started, as_started
@@ -93,6 +94,7 @@ def run_one(
         if isinstance(error, InputError) or not is_too_large(error):
             raise
         text = str(error)[:200] or "no memory"
-        raise RunError(
-            f"{folder}: the run is too large for this machine ({text}). Use smaller batches, models or data"
-        ) from error
+        advice = "Use smaller batches, models or data"
+        if network_of(prepared.problem):
+            advice += ". The batches of metrics have their own key, as in record.batch: 2"
+        raise RunError(f"{folder}: the run is too large for this machine ({text}). {advice}") from error

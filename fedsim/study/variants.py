@@ -15,7 +15,7 @@ from fedsim.data.notes import Note
 from fedsim.data.readers.categories import remarks_on_spellings
 from fedsim.errors import InputError, few
 from fedsim.invariants.own_classes import block_dependence_warning
-from fedsim.problems.build import notes_on_uncovered_preparation
+from fedsim.problems.build import network_of, notes_on_uncovered_preparation
 from fedsim.problems.held_out import records_of
 from fedsim.results.comparison.question import Question
 from fedsim.runtime.advice.advisor import findings_at_start
@@ -37,6 +37,7 @@ from fedsim.runtime.previews.state_memory import (
     refuse_large_state,
     state_size,
 )
+from fedsim.runtime.start_notes import notes_on_start
 from fedsim.runtime.unused_keys import unused_keys
 from fedsim.runtime.user_hooks import Progress
 from fedsim.scenario.selection import overlap_note
@@ -195,6 +196,7 @@ def notes(prepared: Prepared) -> list[str]:
     """Return all notes and warnings on a run: on its scenario, graph, problem and algorithm."""
     guarantee = prepared.algorithm.guarantee(prepared.setting)
     note_on_processes = _warning_on_custom_classes(prepared)
+    network = network_of(prepared.problem)
     lines = [
         *prepared.scenario.warnings,
         *unused_keys(prepared),
@@ -202,6 +204,7 @@ def notes(prepared: Prepared) -> list[str]:
         *(prepared.rates.chi.notes if prepared.rates else ()),
         *(prepared.setting.weights.notes if prepared.setting.weights else ()),
         *(str(note) if prepared.setting.privacy is None else Note.of(note).discreet for note in prepared.problem.notes),
+        *(network.notes_on_metric_batches() if network and not prepared.scenario.record.get("batch") else ()),
         *notes_on_holding(prepared.problem),
         *notes_on_weights(prepared),
         *_notes_on_spellings(prepared),
@@ -210,6 +213,7 @@ def notes(prepared: Prepared) -> list[str]:
         *notes_on_pairs(prepared),
         *notes_on_numbers(prepared),
         *prepared.algorithm.notes(prepared.setting),
+        *notes_on_start(prepared),
         *notes_on_channel(prepared),
         *pacing_notes(prepared),
         *_warning_on_restart_phase(prepared),

@@ -59,6 +59,12 @@ def release_free_memory() -> None:
         ctypes.CDLL("libc.so.6").malloc_trim(0)
 
 
+def release_garbage() -> None:
+    """Free unreachable cycles of objects. Python waits until they are many, however large their tensors are."""
+    gc.collect()
+    release_free_memory()
+
+
 @contextmanager
 def without_garbage_collection() -> Iterator[None]:
     """Pause Python's garbage collector, which would scan a large table of lists again and again while it grows."""

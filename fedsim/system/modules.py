@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
+from itertools import chain
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -75,6 +76,28 @@ def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = Fal
         for hook in accumulation_hooks.values():
             parameter.register_post_accumulate_grad_hook(hook)
     return model_copy, loss_copy
+
+
+class HollowModule:
+    """A copy of a module without the values of the dense parameters and buffers in its `state_dict`."""
+
+    def __init__(self, module: torch.nn.Module) -> None:
+        self._module, _ = copied(module, share_frozen=True)
+        self._layouts: dict[str, torch.Tensor] = {}  # the shape, strides and type of each emptied tensor
+        listed = self._module.state_dict(keep_vars=True)
+        for name, tensor in chain(self._module.named_parameters(), self._module.named_buffers()):
+            is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
+            if is_plain and listed.get(name) is tensor:
+                self._layouts[name] = torch.empty_like(tensor, device="meta")
+                tensor.data = tensor.new_empty(0)
+
+    def filled(self, state: Mapping[str, torch.Tensor]) -> torch.nn.Module:
+        """Return a new copy of the module, in which the emptied tensors have the values of a `state_dict`."""
+        module, _ = copied(self._module)
+        for name, tensor in chain(module.named_parameters(), module.named_buffers()):
+            if name in self._layouts:
+                tensor.data = torch.empty_like(self._layouts[name], device=tensor.device).copy_(state[name])
+        return module
 
 
 def _unfilled_copy(function: FunctionType, replaced_ids: Container[int]) -> FunctionType:

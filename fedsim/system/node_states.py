@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from copy import copy
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -18,6 +18,20 @@ from fedsim.system.encoding import decoded, encoded
 from fedsim.system.shared_state import SharedState
 
 Bytes = NDArray[np.uint8]
+
+
+class ModelStates(NamedTuple):
+    """The encoded attributes of each node's model. A part of the model appears as its path, such as `model.layer`."""
+
+    entries_by_node: dict[int, list[Any]]
+
+    def apply_to(self, model: torch.nn.Module, node: int | None) -> None:
+        """Give a copy of the initial model the attributes of a node, or for None those of the common model."""
+        if node is None:
+            node = min(self.entries_by_node, default=0)
+        if entries := self.entries_by_node.get(node):
+            target = Attributes({"model": model})
+            target.put({(path, name): decoded(value, target.objects) for path, name, value in entries})
 
 
 class NodeStates:
@@ -119,35 +133,21 @@ class NodeStates:
                     self.load(message)
         self._nodes_to_send = set()
 
-    def snapshot(self) -> NodeStates:
-        """Return a copy of the current states. Later runs on the same problem do not change the copy."""
-        states_copy = copy(self)
-        states_copy._states = dict(self._states)
-        states_copy._omitted_names = {}  # Encoding the copy adds names, which must not reach the original.
-        return states_copy
+    def snapshot(self) -> ModelStates:
+        """Return the current attributes of the nodes' models, without a reference to the trained model."""
+        encoder = copy(self)
+        encoder._omitted_names = {}  # Encoding adds names, which must not reach the notes of the run.
+        paths = self._paths_by_id() if self._states else {}
+        entries_by_node = {}
+        for node, state in self._states.items():
+            of_model = {(path, name): value for (path, name), value in state.items() if path.startswith("model")}
+            entries_by_node[node] = encoder._encoded_entries(of_model, paths)
+        return ModelStates(entries_by_node)
 
     def changed_in_model(self) -> list[str]:
         """Return the names of the model's attributes whose value on some node is not the initial one."""
         keys = {key for state in self._states.values() for key in state}
         return sorted({name_of(key) for key in keys if key[0].startswith("model") and not key[0].endswith(HOOKS)})
-
-    def apply_to(self, model: torch.nn.Module, node: int | None) -> None:
-        """Set the attributes of `model` to those of a node, or of the common model if `node` is None.
-
-        `model` must be a copy of the initial model.
-        """
-        target = Attributes({"model": model})
-        # A state maps `(path of the owner, attribute name)` to a value. Only the paths within the model are applied.
-        model_state = {(path, name): value for (path, name), value in self.of(node).items() if path.startswith("model")}
-        target.put(self._rebound_to(target, model_state))
-
-    def _rebound_to(self, target: Attributes, state: State) -> State:
-        """Return a copy of `state` that refers to the parts of the `target` model instead of the trained model.
-
-        Encoding replaces each part by its path, such as `model.layer`. Decoding looks that path up in the target.
-        """
-        entries = self._encoded_entries(state, self._paths_by_id())
-        return {(path, name): decoded(value, target.objects) for path, name, value in entries}
 
     def _paths_by_id(self) -> dict[int, str]:
         """Return the path, such as `model.layer`, of each object that the model had at the start, by its id."""

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import numpy as np
 import torch
 from numpy.typing import NDArray
+
+NUMBERS_PER_BLOCK = 1 << 20
 
 
 def tensor_bytes(tensor: torch.Tensor) -> NDArray[np.uint8]:
@@ -12,3 +16,9 @@ def tensor_bytes(tensor: torch.Tensor) -> NDArray[np.uint8]:
     numbers = tensor.detach().cpu().resolve_conj().resolve_neg().contiguous()
     # A contiguous tensor with at most one number may have any stride, but the view of its bytes needs a stride of 1.
     return numbers.as_strided([numbers.numel()], [1]).view(torch.uint8).numpy()
+
+
+def byte_blocks(tensor: torch.Tensor) -> Iterator[NDArray[np.uint8]]:
+    """Yield `tensor_bytes` in small copies. To read a copy-on-write tensor directly would duplicate all of it."""
+    for block in tensor.detach().flatten().split(NUMBERS_PER_BLOCK):
+        yield tensor_bytes(block.clone())

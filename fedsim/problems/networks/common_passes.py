@@ -42,7 +42,7 @@ class CommonPasses:
         self._buffers = buffers.clone()
         # The records of all nodes are cut into passes of `_pass_size` records, which start at `_pass_begins`.
         efficient_size = max(MIN_RECORDS_PER_PASS, PASS_BYTES // evaluator.record_bytes)
-        self._pass_size = min(evaluator.evaluation_size, efficient_size)
+        self._pass_size = min(evaluator.metric_batches.size, efficient_size)
         self._record_losses = np.zeros(len(lists.records))
         self._pass_begins = np.arange(0, len(lists.records), self._pass_size)
         self._is_pass_done = np.zeros(len(self._pass_begins), bool)

@@ -1,5 +1,6 @@
 """Small models and losses as users write them. A new model is one entry in `MODELS`."""
 
+import tempfile
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -233,6 +234,11 @@ def of_transformers(name, model, adapters=False, checkpointing=False, **options)
 
         sizes = {"vocab_size": 7, "hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
         module = getattr(transformers, model)(getattr(transformers, name)(**sizes, **options))
+        # The weights of a pretrained model map its file, which outlives its folder.
+        with tempfile.TemporaryDirectory() as folder:
+            module.save_pretrained(folder)
+            unsaved = {key: value for key, value in options.items() if key.endswith("_implementation")}
+            module = type(module).from_pretrained(folder, **unsaved).train()
         if checkpointing:
             with warnings.catch_warnings(action="ignore"):
                 module.gradient_checkpointing_enable({"use_reentrant": True})

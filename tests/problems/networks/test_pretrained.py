@@ -1,0 +1,286 @@
+"""Pretrained models: the batches of their metrics, their frozen weights, and the constants of DADAO."""
+
+import gc
+import json
+import re
+import weakref
+
+import numpy as np
+import pytest
+import torch
+import yaml
+from support.launching import cli, launch
+from torch import nn
+from torch.nn import functional as F
+from torch.nn.utils.rnn import pad_sequence
+
+import fedsim
+from fedsim.errors import InputError, RunError
+from fedsim.problems.networks import metric_batches
+from fedsim.problems.networks.metric_batches import METRIC_BYTES, MetricBatches
+
+X = (8 * torch.arange(64.0, dtype=torch.float64).reshape(16, 4).sin()).round()
+Y = (X[:, 0] > 0).long()
+SGD = {"kind": "decentralized_sgd", "eta": 0.1, "batch": {"size": 2}}
+
+
+def run(folder, problem, **sections):
+    defaults = {"topology": {"kind": "path", "n": 2}, "algorithm": SGD, "schedule": {"horizon": 1}}
+    return fedsim.run(problem=problem, folder=folder, **defaults | sections)
+
+
+def linear():
+    return nn.Linear(4, 2, dtype=torch.float64)
+
+
+def step_that_shows_its_batch(model, batch):
+    """The whole part of the loss is the size of the batch."""
+    return len(batch[0]) + 1e-3 * F.cross_entropy(model(batch[0]), batch[1])
+
+
+def showing_its_batch():
+    return fedsim.Network(linear, (X, Y), test=(X[:12], Y[:12]), step=step_that_shows_its_batch)
+
+
+# The batches of metrics
+
+
+@pytest.mark.parametrize("collate", [list, lambda texts: {"tokens": pad_sequence(texts, batch_first=True)}])
+def test_a_long_text_makes_its_batch_smaller(collate):
+    """The trial has only seen texts of two tokens, and the bound allows 200 tokens with their padding."""
+    texts = [torch.ones(50 if number == 70 else 2) for number in range(300)]
+    batches = MetricBatches(256, METRIC_BYTES // 100, record_length=2, least=3)
+    fetch = lambda numbers: (collate([texts[number] for number in numbers]), numbers)
+    parts = [numbers.tolist() for _, _, numbers in batches.read(fetch, torch.arange(300))]
+    assert np.concatenate(parts).tolist() == list(range(300))
+    assert max(len(part) * max(len(texts[number]) for number in part) for part in parts) <= 200
+    assert (min(map(len, parts)), max(map(len, parts))) == (3, 85)
+
+
+def test_the_bytes_of_a_batch_are_bounded_unless_the_user_sets_its_size(tmp_path, monkeypatch):
+    """No division goes below the three records of the trial steps. Variants with one problem keep their own sizes."""
+    monkeypatch.setattr(metric_batches, "METRIC_BYTES", 1)
+    variants = {"default": {}, "six": {"record.batch": 6}, "one": {"record.batch": 1}}
+    runs = run(tmp_path, showing_its_batch(), variants=variants).runs
+    assert [int(one.last("test_loss")) for one in runs] == [3, 6, 1]
+    assert ["set record.batch" in str(one.facts["notes"]) for one in runs] == [True, False, False]
+
+
+def test_the_batches_do_not_depend_on_the_memory_of_the_machine(tmp_path, monkeypatch):
+    """Otherwise, ranks on different hosts would compute different losses."""
+    monkeypatch.setattr("fedsim.problems.networks.loop.memory", lambda: 500)
+    assert int(run(tmp_path, showing_its_batch()).last("test_loss")) == 12
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_earlier", "size"), [(True, 12), (False, 3)])
+def test_a_run_of_an_earlier_version_keeps_its_batches(is_earlier, size, tmp_path, monkeypatch):
+    """This also holds when it is resumed a second time."""
+    monkeypatch.setattr(metric_batches, "METRIC_BYTES", 1)
+    facts = dict(run(tmp_path, showing_its_batch(), checkpoint={"every": 1}).facts)
+    if is_earlier:
+        del facts["predates_0_11"]
+        (tmp_path / "run.json").write_text(json.dumps(facts))
+    for horizon in (2, 3):
+        resumed = fedsim.resume(tmp_path, problem=showing_its_batch(), overrides={"schedule.horizon": horizon})
+        assert int(resumed.last("test_loss")) == size
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["fedzo", "fedavg"])
+@pytest.mark.parametrize("step", [None, lambda model, batch: model(batch[0]).std()])
+def test_the_batches_of_metrics_do_not_affect_the_training(kind, step, tmp_path):
+    """Function values and gradients keep their bits, also for a loss that is no mean over records."""
+    study = run(
+        tmp_path,
+        fedsim.Network(linear, (X, Y), step=step),
+        topology={"kind": "server", "n": 2},
+        algorithm={"kind": kind, "local_steps": 1, "optimiser": {"kind": "sgd", "step": 0.01}},
+        variants={"default": {}, "small": {"record.batch": 3}},
+    )
+    default, small = study.runs
+    assert default.digest == small.digest
+    assert (default.last("loss") == pytest.approx(small.last("loss"), rel=1e-12)) == (step is None)
+
+
+def test_the_error_on_memory_names_the_key(tmp_path):
+    """Following it lets the run finish."""
+
+    def step(model, batch):
+        if len(batch[0]) > 10:
+            raise MemoryError
+        return F.cross_entropy(model(batch[0]), batch[1])
+
+    problem = fedsim.Network(linear, (X, Y), test=(X, Y), step=step)
+    with pytest.raises(RunError, match=r"record\.batch: 2"):
+        run(tmp_path / "default", problem)
+    assert run(tmp_path / "small", problem, record={"batch": 2}).status == "finished"
+
+
+def test_a_problem_without_a_network_does_not_ignore_the_key_silently(tmp_path):
+    """A note says that it has no effect."""
+    result = run(tmp_path, {"kind": "quadratic"}, algorithm={"kind": "nids"}, record={"batch": 2})
+    assert "record.batch has no effect" in str(result.facts["notes"])
+
+
+# Frozen weights
+
+
+@pytest.mark.slow
+def test_finished_runs_keep_no_backbone_and_store_it_once(tmp_path):
+    """The model maps its file, ties its embedding and changes an attribute. `model()` still works for every run."""
+    import peft
+    import transformers
+
+    sizes = {"vocab_size": 70_000, "n_embd": 32, "n_layer": 1, "n_head": 2, "n_positions": 4}
+    transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes)).save_pretrained(tmp_path / "pretrained")
+    backbone = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "pretrained")
+    model = peft.get_peft_model(backbone, peft.LoraConfig(r=2, target_modules=["c_attn"], fan_in_fan_out=True))
+    tokens = torch.arange(8).reshape(4, 2)
+    embeddings = weakref.WeakValueDictionary()
+
+    def step(model, batch):
+        weight = model.get_input_embeddings().weight
+        embeddings[id(weight)] = weight
+        model.has_trained = True
+        return model(batch, labels=batch).loss
+
+    gc.disable()
+    try:
+        problem = fedsim.Network(model, list(tokens), step=step)
+        first = run(tmp_path / "first", problem, algorithm=SGD | {"eta": 50})
+        of_first = list(map(weakref.ref, embeddings.values()))
+        second = run(tmp_path / "second", problem, algorithm=SGD | {"eta": 500})
+        assert of_first
+        assert all(reference() is None for reference in of_first)
+    finally:
+        gc.enable()
+
+    assert abs(first.last("loss") - second.last("loss")) > 1e-3
+    for result in (first, second):
+        trained = result.model()
+        assert trained(tokens, labels=tokens).loss.item() == pytest.approx(result.last("loss"), abs=1e-5)
+        assert trained.has_trained
+        assert trained.get_input_embeddings().weight is trained.get_output_embeddings().weight
+        assert (result.folder / "frozen.npz").stat().st_size < 1.01 * 4 * backbone.num_parameters()
+        assert "tiny model" not in str(result.facts["notes"])
+
+
+PROJECTED = """
+import os, torch
+
+def model():
+    layers = torch.nn.Sequential(torch.nn.Linear(64, 3).requires_grad_(False), torch.nn.Linear(3, 10))
+    layers[0].weight[2, 5] = float(os.environ.get("RANK") or os.environ["WEIGHT"])
+    return layers
+"""
+
+
+@pytest.fixture
+def scenario_file(tmp_path):
+    (tmp_path / "projected.py").write_text(PROJECTED)
+    scenario = {
+        "topology": {"kind": "path", "n": 2},
+        "problem": {"kind": "module", "model": "projected.py:model", "data": {"kind": "digits"}},
+        "algorithm": SGD,
+        "schedule": {"horizon": 1},
+        "checkpoint": {"every": 1},
+    }
+    (tmp_path / "s.yaml").write_text(yaml.safe_dump(scenario))
+    return tmp_path / "s.yaml"
+
+
+@pytest.mark.slow
+def test_ranks_with_other_frozen_weights_get_a_note(scenario_file, tmp_path):
+    """A single number differs."""
+    done = launch("torch", 2, "run", scenario_file, "--no-plot", cwd=tmp_path)
+    assert "rank 1 and rank 0 have different objects (frozen weights)" in done.stderr
+
+
+@pytest.mark.slow
+def test_a_scenario_file_notices_other_frozen_weights_when_it_is_resumed(scenario_file, tmp_path, monkeypatch):
+    """The code of the model is the same, but the weights that it loads have changed."""
+    monkeypatch.setenv("WEIGHT", "1")
+    folder = fedsim.run(scenario_file, folder=tmp_path / "run").folder
+    assert "changed_inputs" not in fedsim.resume(folder, overrides={"schedule.horizon": 2}).facts
+    monkeypatch.setenv("WEIGHT", "2")
+    assert fedsim.resume(folder, overrides={"schedule.horizon": 3}).facts["changed_inputs"] == ["frozen weights"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_checksum", [True, False])
+def test_a_script_notices_other_frozen_weights_when_it_is_resumed(has_checksum, tmp_path):
+    """The folder of an earlier version has no checksum, and gets no note."""
+    make = lambda: fedsim.Network(nn.Sequential(linear().requires_grad_(False), nn.Linear(2, 2).double()), (X, Y))
+    first, second = make(), make()
+    facts = dict(run(tmp_path, first, checkpoint={"every": 1}).facts)
+    if not has_checksum:
+        del facts["inputs"]["frozen weights"]
+        (tmp_path / "run.json").write_text(json.dumps(facts))
+    resumed = fedsim.resume(tmp_path, problem=second, overrides={"schedule.horizon": 2})
+    assert ("changed objects (frozen weights)" in str(resumed.facts["notes"])) == has_checksum
+
+
+def test_a_private_network_has_the_noise_of_version_0_10(tmp_path):
+    """Arguments that are new and not set stay out of its seed. Version 0.10.0 has computed these weights."""
+    result = run(
+        tmp_path,
+        fedsim.Network("softmax", (X, torch.arange(16) % 2)),
+        topology={"kind": "server", "n": 2},
+        algorithm={"kind": "dp_gd", "eta": 0.1, "clip_grad": 1},
+        privacy={"epsilon": 1, "delta": 1e-5},
+        schedule={"horizon": 2},
+    )
+    expected = [0.5559482171494385, -0.22383246655148425, -1.2094325918939397, 0.3511338342556295]
+    assert next(result.model().parameters())[0].tolist() == pytest.approx(expected, rel=1e-6)
+
+
+# DADAO, and sweeps
+
+
+@pytest.mark.slow
+def test_the_advice_of_dadao_can_be_followed_in_python(tmp_path):
+    """The advised L gives the step 0.1, and the advised sweep selects a cell that lowers the loss."""
+    sections = {"algorithm": {"kind": "dadao"}, "schedule": {"horizon": 8}, "record": {"every": 8}}
+    network = lambda **constants: fedsim.Network(linear, (X / 8, Y), **constants)
+    with pytest.raises(InputError, match=r"Network\(\.\.\., L=2.5, mu=0.25\)") as error:
+        run(tmp_path / "without", network(), **sections)
+    parameters = run(tmp_path / "given", network(L=2.5, mu=0.25), **sections).facts["parameters"]
+    assert (parameters["gamma"], parameters["nu"]) == (0.1, 0.125)
+
+    advised = {key: json.loads(value) for key, value in re.findall(r"(\w+): (\{.*?\})", str(error.value))}
+    loss = run(tmp_path / "tuned", network(), **sections, **advised, seeds=1).runs[0].metrics.loss
+    assert loss.iloc[-1] < 0.5 * loss.iloc[0]
+
+
+@pytest.mark.slow
+def test_the_advice_of_dadao_can_be_followed_in_a_command(scenario_file, tmp_path, monkeypatch):
+    """The error has the overrides."""
+    monkeypatch.setenv("WEIGHT", "1")
+    arguments = "run", scenario_file, "algorithm={kind: dadao}", "--no-plot"
+    overrides = re.findall(r"problem\.\w+=[\d.]+", cli(*arguments, cwd=tmp_path).stderr)
+    assert len(overrides) == 2
+    assert cli(*arguments, *overrides, cwd=tmp_path).returncode == 0
+
+
+@pytest.mark.parametrize(("constants", "message"), [({"L": 0}, "Network.L"), ({"L": 1, "mu": 2}, "larger than L")])
+def test_impossible_constants_are_errors(constants, message, tmp_path):
+    """They are checked like those of a scenario."""
+    with pytest.raises(InputError, match=message):
+        run(tmp_path, fedsim.Network(linear, (X, Y), **constants))
+
+
+@pytest.mark.slow
+def test_a_sweep_whose_cells_fail_in_the_step_says_so(tmp_path, capsys):
+    """The note has the user's error. So has the error of a tuning, for which a wider grid would not help."""
+
+    def step(model, batch):
+        if len(batch[0]) == 2:
+            raise KeyError("mask")
+        return F.cross_entropy(model(batch[0]), batch[1])
+
+    sections = {"problem": fedsim.Network(linear, (X, Y), step=step), "sweep": {"algorithm.eta": [0.1, 1]}}
+    with pytest.raises(RunError, match=r"2 of 2 runs have failed.*mask"):
+        run(tmp_path / "tuning", **sections, select={"metric": "loss"})
+    run(tmp_path / "grid", **sections)
+    assert re.search("2 of 2 runs have failed.*mask", capsys.readouterr().err)
