@@ -86,6 +86,14 @@ def broke_off(run: Result) -> bool:
     return run.status in ("failed", "killed") or run.outcome == "diverged"
 
 
+def note_on_errors(runs: Sequence[Result]) -> str:
+    """Return a note on the runs that an error other than divergence has ended, or an empty text."""
+    failed = [run for run in runs if run.status == "failed" and run.outcome != "diverged"]
+    if not failed:
+        return ""
+    return f"{len(failed)} of {len(runs)} runs have failed. The first error is: {failed[0].facts.get('error')}"
+
+
 def lacks_cost(runs: Sequence[Result], cost: str) -> bool:
     """Return whether these are runs of a local or a pooled baseline, which has not spent this cost."""
     return bool(runs) and all(
