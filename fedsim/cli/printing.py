@@ -172,16 +172,19 @@ def _write_files(result: Any, study_answer: Answer | None) -> tuple[list[Path], 
         return files, []
 
     # These import pandas.
-    from fedsim.results.compare import compare
+    from fedsim.results.compare import compare, ranking_as_latex
     from fedsim.results.comparison.choices import stated_question
     from fedsim.results.comparison.tables import written
 
-    # The table answers the question that the study states, or else has the costs that the answer compares.
-    is_stated = study_answer.question.is_final and stated_question([result])
+    # The table answers the question of the headline. If a default answer also compares costs, it has these instead.
+    question = study_answer.question
     level, *other_levels = {view.level for view in study_answer.views} or {None}
-    target = None if is_stated or level is None or other_levels else (study_answer.metric, level)
+    target = None if level is None or other_levels else (question.metric, level)
     try:
-        text = written(compare(result, to=target), "latex")
+        if study_answer.views and question.is_final and (target is None or stated_question([result])):
+            text = ranking_as_latex(question, {view.title: view.standings for view in study_answer.views}, [result])
+        else:
+            text = written(compare(result, to=target), "latex")
     except InputError as error:
         return files, [f"there is no table: {error}"]
     table = result.folder / "plots" / "costs.tex"

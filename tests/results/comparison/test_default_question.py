@@ -161,3 +161,24 @@ def test_the_command_asks_at_the_easier_target_that_has_ended_the_runs(tmp_path)
     scenario = STUDY | {"variants": variants, "question": TO_LEVEL | {"to": "distance=1e-9"}}
     result = fedsim.run(scenario, overrides=["stop.distance=0.02"], folder=tmp_path)
     assert fedsim.answer(result).caveats[-1].endswith(" --to distance=0.02 --columns gradients")
+
+
+@pytest.mark.slow
+def test_the_latex_table_has_the_final_values_that_the_answer_compares(tmp_path):
+    """The study states no question, and its winner is bold."""
+    (tmp_path / "study.yaml").write_text(json.dumps(STUDY))
+    printed = CliRunner().invoke(app, ["run", str(tmp_path / "study.yaml"), "--folder", str(tmp_path / "run")]).stdout
+    rows = (tmp_path / "run" / "plots" / "costs.tex").read_text().splitlines()
+    [fast], [slow] = ([row for row in rows if row.startswith(name)] for name in ("fast", "slow"))
+    distance = f"{fedsim.load(tmp_path / 'run').runs[0].last('distance'):.3g}"
+    assert f"slow ({distance})" in printed
+    assert distance in slow
+    assert ("bf" in fast or "bold" in fast, "bf" in slow or "bold" in slow) == (True, False)
+
+
+def test_a_higher_score_ratio_is_better():
+    """A router should lose as little of its scores as possible."""
+    assert (
+        load_study("paper/router-granite", overrides={"question": {"metric": "score_ratio"}}).question["best"]
+        == "highest"
+    )
