@@ -179,6 +179,7 @@ def drive(blocks: Sequence[Block], network: LocalNetwork | Player, on_result: On
                 f"blocks disagree: {len(results)} of {len(blocks)} finished while others still made requests."
                 f" {SAME_FLOW}"
             )
+        del answers  # The next ones may need their memory.
         answers = network.answer(requests)
 
 
