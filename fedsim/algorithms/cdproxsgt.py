@@ -11,7 +11,7 @@ import torch
 from fedsim.algorithms.dproxsgt import WithUpdateRule
 from fedsim.algorithms.steps import clipped, only_fields, quality_constants
 from fedsim.api.algorithm import Auto, Constant, Draws, Oracle, Setting
-from fedsim.api.frozen import field_values
+from fedsim.api.frozen import ADDED_LATER, field_values
 from fedsim.api.ranges import Positive, Share
 from fedsim.api.requests import Mix, Rows
 from fedsim.api.rows import empty_rows
@@ -20,6 +20,7 @@ from fedsim.compression.compressors import Compression, Compressor, Quality, Sig
 from fedsim.errors import InputError
 
 Gamma = Share | Auto
+Copies = Literal["zero", "x0"]
 TOP = TopK(ratio=0.3)
 GAMMA = 0.5  # gossip step size for fine compressors
 
@@ -81,7 +82,14 @@ class Compressed(WithUpdateRule):
 
         If an unbiased compressor is too noisy for any gamma, fedsim first replaces it by a version with scaled-down
         values, and keeps a note for the user.
+
+        Raises:
+            InputError: `copies` is `x0`, although the nodes start from different points.
         """
+        if getattr(self, "copies", None) == "x0" and not setting.common_start:  # not every subclass has this option
+            raise InputError(
+                "algorithm.copies: x0 needs a common starting point. Use copies: zero, or start: {kind: zeros}"
+            )
         resolved = super().resolve(setting).derived(_sizes=tuple(setting.tensor_sizes))
         return resolved._with_scaled_compressors()._with_automatic_gammas()
 
@@ -278,8 +286,8 @@ class CDProxSGT(Compressed):
         compress_y: compressor of y. By default, it is the same as for x.
         gamma_x, gamma_y: gossip step size in (0, 1]. By default (`auto`), it is 0.5, or less if a coarse compressor
             requires that.
-        copies: start of the public copies. `zero` is the choice of the paper and its code. `x0` requires that all nodes
-            start from the same point.
+        copies: start of the public copies. `zero` is the choice of the paper and its code. `x0` keeps pretrained
+            weights out of the compressed messages, and requires that all nodes start from the same point.
 
     The options `eta`, `optimiser`, `batch` and `clip` work as in `dproxsgt`.
 
@@ -301,15 +309,7 @@ class CDProxSGT(Compressed):
 
     gamma_x: Gamma = "auto"
     gamma_y: Gamma = "auto"
-    copies: Literal["zero", "x0"] = "zero"
-
-    def resolve(self, setting: Setting) -> Any:
-        """Raise an error for `copies: x0` without a common start. The base class then replaces each `auto`."""
-        if self.copies == "x0" and not setting.common_start:
-            raise InputError(
-                "algorithm.copies: x0 needs a common starting point. Use copies: zero, or start: {kind: zeros}"
-            )
-        return super().resolve(setting)
+    copies: Copies = "zero"
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> CDProxSGTState:
         """Start the models, before mixing (`half`) and after it, at x0. Trackers y and gradients g start at 0.
@@ -378,6 +378,8 @@ class ChocoSGD(Compressed):
 
     Attributes:
         gamma: gossip step size in (0, 1]. By default (`auto`), it is 0.5, or less if a coarse compressor requires that.
+        copies: start of the models' public copies. `zero` is the choice of the paper. `x0` keeps pretrained weights out
+            of the compressed messages, and requires that all nodes start from the same point.
 
     The other options work as in `cdproxsgt`.
 
@@ -394,10 +396,12 @@ class ChocoSGD(Compressed):
     proximal: ClassVar[bool] = True
 
     gamma: Gamma = "auto"
+    copies: Copies = field(default="zero", kw_only=True, metadata=ADDED_LATER)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ChocoState:
-        """Start the copies at 0."""
-        return ChocoState(x=x0, x_hat=torch.zeros_like(x0), half=x0, moments=self.optimiser.start(x0))
+        """Start the copies at 0, or with `copies: x0` at x0."""
+        public_x = x0 if self.copies == "x0" else torch.zeros_like(x0)
+        return ChocoState(x=x0, x_hat=public_x, half=x0, moments=self.optimiser.start(x0))
 
     async def round(self, s: ChocoState, k: int, f: Oracle, rng: Draws) -> ChocoState:
         """Take a proximal gradient step, then a gossip step with one compressed exchange.
@@ -450,11 +454,13 @@ class BEER(Compressed):
         x = x + gamma (W - I) x_hat - eta v;   x_hat += Q(x - x_hat)
         v = v + gamma (W - I) v_hat + g - g-;  v_hat += Q(v - v_hat)
 
-    v starts at the gradient of x0, and the copies start at 0. Shifted by half a round, BEER is CDProxSGT without the
-    proximal step, apart from two details: the point of the gradient, and the tracker that gives the step.
+    v starts at the gradient of x0, and the copies by default at 0. Shifted by half a round, BEER is CDProxSGT without
+    the proximal step, apart from two details: the point of the gradient, and the tracker that gives the step.
 
     Attributes:
         gamma: gossip step size in (0, 1]. By default (`auto`), it is 0.5, or less if a coarse compressor requires that.
+        copies: start of the models' public copies. `zero` is the choice of the paper. `x0` keeps pretrained weights out
+            of the compressed messages, and requires that all nodes start from the same point.
 
     The other options work as in `choco_sgd`.
 
@@ -471,16 +477,19 @@ class BEER(Compressed):
     paper: ClassVar[str] = "Zhao et al., NeurIPS 2022, Algorithm 1"
 
     gamma: Gamma = "auto"
+    copies: Copies = field(default="zero", kw_only=True, metadata=ADDED_LATER)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> BEERState:
         """Start the gradient trackers v at the first gradients.
 
-        The public copies of x and v (`x_hat`, `v_hat`) start at 0, and so do their mixes (`x_sum`, `v_sum`).
+        The public copies of x and v (`x_hat`, `v_hat`) start at 0, and so do their mixes (`x_sum`, `v_sum`). With
+        `copies: x0`, those of x start at x0. So does their mix, because all nodes have the same x0.
         """
         g = clipped(f.gradient(x0, self.batch, rng), self.clip)
         zero = torch.zeros_like(x0)
         moments = self.optimiser.start(x0)
-        return BEERState(x=x0, v=g, g=g, x_hat=zero, v_hat=zero, x_sum=zero, v_sum=zero, moments=moments)
+        public_x = x0 if self.copies == "x0" else zero
+        return BEERState(x=x0, v=g, g=g, x_hat=public_x, v_hat=zero, x_sum=public_x, v_sum=zero, moments=moments)
 
     async def round(self, s: BEERState, k: int, f: Oracle, rng: Draws) -> BEERState:
         """Update the model x and the tracker v of the mean gradient, with one compressed exchange for each.

@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 from scipy import sparse
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
+from fedsim.api.frozen import ADDED_LATER
 from fedsim.api.problem import Problem
 from fedsim.components import user_code
 from fedsim.data.records import PROVENANCE
@@ -210,12 +211,14 @@ def _of_class(cls: type) -> Sequence[Any]:
 def _settings(value: Any) -> dict[str, Any]:
     """Return the attributes of an object that are no caches. Of a library's object, only its arguments are known."""
     cls = type(value)
+    later = [field for field in fields(cls) if field.metadata == ADDED_LATER] if is_dataclass(cls) else []
+    unset = {field.name for field in later if getattr(value, field.name) == field.default}
     if is_dataclass(cls) and not is_user_module(cls.__module__):
         names = [field.name for field in fields(cls) if field.init and field.metadata != PROVENANCE]
-        return {name: getattr(value, name) for name in names}
+        return {name: getattr(value, name) for name in names if name not in unset}
     state: Any = object.__getstate__(value)  # a pair if there are slots
     in_dict, in_slots = state if isinstance(state, tuple) else (state, {})
-    ignored = {name for base, names in _NO_SETTINGS.items() if isinstance(value, base) for name in names}
+    ignored = unset | {name for base, names in _NO_SETTINGS.items() if isinstance(value, base) for name in names}
     attributes = {
         name: attribute
         for name, attribute in ((in_dict or {}) | in_slots).items()

@@ -1,0 +1,107 @@
+"""Methods can keep a common start, and notes say if they damage that of a user's network."""
+
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+import torch
+from support.common_problem import CENTRES, DIM, RING, H, N, answers, gradient, player
+from support.runs import prepared_run, started_runner
+
+import fedsim
+from fedsim.algorithms.cdproxsgt import BEER, ChocoSGD
+from fedsim.compression import TopK
+from fedsim.parallel.layout import Layout
+from fedsim.problems.analytic.quadratic import Quadratic
+from fedsim.runtime.description import description
+from fedsim.runtime.setting import RunSetting
+from fedsim.study.variants import notes
+from fedsim.topology.mixing import mixing_matrix
+
+ETA, GAMMA, ROUNDS = 0.05, 0.3, 6
+RANDOM = {"kind": "choco_sgd", "eta": ETA, "compress": {"kind": "random_k", "ratio": 0.5}}
+IFCA = {"kind": "ifca", "local_steps": 1, "optimiser": {"kind": "sgd", "step": ETA}}
+
+
+def top(v):
+    return v * (abs(v) == abs(v).max(axis=1, keepdims=True))
+
+
+def plain_choco(x, W):
+    x_hat = x
+    for _ in range(ROUNDS):
+        u = x - ETA * gradient(x)
+        x_hat = x_hat + top(u - x_hat)
+        x = u + GAMMA * (W @ x_hat - x_hat)
+    return x
+
+
+def plain_beer(x, W):
+    x_hat, v, v_hat = x, gradient(x), 0 * x
+    for _ in range(ROUNDS):
+        old_gradient = gradient(x)
+        x = x + GAMMA * (W @ x_hat - x_hat) - ETA * v
+        x_hat = x_hat + top(x - x_hat)
+        v = v + GAMMA * (W @ v_hat - v_hat) + gradient(x) - old_gradient
+        v_hat = v_hat + top(v - v_hat)
+    return x
+
+
+@pytest.mark.parametrize(("cls", "plain"), [(ChocoSGD, plain_choco), (BEER, plain_beer)])
+def test_copies_can_start_at_the_model(cls, plain):
+    """With `copies: x0`, a method equals its plain loop, and rejects nodes that start from different points."""
+    method = cls(ETA, compress=TopK(k=1), gamma=GAMMA, copies="x0")
+    problem, W, x0 = Quadratic(H, CENTRES), mixing_matrix(RING), np.tile(np.linspace(-1, 2, DIM), (N, 1))
+    resolved = method.resolve(RunSetting(problem, RING, mixing=W))
+    runner = started_runner(resolved, problem, Layout(RING), {"W": W}, torch.tensor(x0), 0, until=ROUNDS)
+    np.testing.assert_allclose(answers(runner), plain(x0, W), atol=1e-12, rtol=0)
+    with pytest.raises(fedsim.InputError, match="x0 needs a common start"):
+        player(method, start=CENTRES)
+
+
+@pytest.mark.parametrize(("cls", "released"), [(ChocoSGD, "9568c6c82bb9"), (BEER, "0448b69e4ee7")])
+def test_the_default_of_copies_changes_no_released_object(cls, released):
+    """A method has its hash of 0.10.0 unless it sets `copies`, and the arguments of a subclass keep their positions."""
+
+    @dataclass(frozen=True)
+    class Extended(cls):
+        extra: int = 0
+
+    method = cls(0.1)
+    assert description(method).startswith(released)
+    assert description(cls(0.1, copies="x0")) != description(method)
+    assert Extended(0.1, method.optimiser, None, None, method.compress, GAMMA, 7).extra == 7
+
+
+@pytest.fixture(scope="module")
+def notes_of():
+    model = torch.nn.Linear(4, 2, bias=False)
+    torch.nn.init.constant_(model.weight, 0.2)
+    network = fedsim.Network(model, (torch.eye(6, 4), torch.arange(6) % 2), shortcuts=False)
+
+    def joined_notes(algorithm, **sections):
+        topology = {"kind": "server" if algorithm["kind"] == "ifca" else "ring", "n": 3}
+        content = {"topology": topology, "problem": network, "algorithm": algorithm, "schedule": {"horizon": 1}}
+        return " ".join(notes(prepared_run(content | sections)))
+
+    return joined_notes
+
+
+@pytest.mark.slow
+def test_a_note_names_copies(notes_of):
+    """It needs a random compressor, a common start of a user's network other than 0, and no choice of the user."""
+    assert "set copies: x0" in notes_of(RANDOM)
+    assert "set copies: x0" in notes_of(RANDOM | {"kind": "cdproxsgt", "compress": "uniform"})
+    for keys in ({"copies": "zero"}, {"copies": "x0"}, {"compress": {"kind": "uniform", "rounding": "nearest"}}):
+        assert "copies" not in notes_of(RANDOM | keys)
+    for kind in ("normal", "zeros"):
+        assert "copies" not in notes_of(RANDOM, start={"kind": kind})
+    assert "copies" not in notes_of(RANDOM, problem={"kind": "module", "model": "mlp", "data": {"kind": "digits"}})
+
+
+@pytest.mark.slow
+def test_a_note_names_spread(notes_of):
+    """It appears if IFCA adds noise of more than a tenth of the start's norm."""
+    assert "set spread to 0.01 or less" in notes_of(IFCA | {"spread": 0.021})
+    assert "spread" not in notes_of(IFCA | {"spread": 0.019})
+    assert "spread" not in notes_of(IFCA | {"starts": [[0.2] * 8] * 2})
