@@ -41,8 +41,7 @@ BATCH = {"size": 8}
 METHODS: dict[str, dict[str, Any]] = {
     "dadao": {
         "algorithm": {"kind": "dadao", "batch": BATCH},
-        "sweep": {"problem.L": [0.25 / step for step in STEPS]},
-        "overrides": {"problem.mu": 0.01},
+        "sweep": {"problem.L": [0.25 / step for step in STEPS], "problem.mu": [0.01]},
     },
     "dproxsgt": {"algorithm": {"kind": "dproxsgt", "batch": BATCH}},
     "cdproxsgt": {

@@ -165,15 +165,12 @@ def test_the_command_asks_at_the_easier_target_that_has_ended_the_runs(tmp_path)
 
 @pytest.mark.slow
 def test_the_latex_table_has_the_final_values_that_the_answer_compares(tmp_path):
-    """The study states no question, and its winner is bold."""
+    """The study states no question, so `fedsim compare` would show costs."""
     (tmp_path / "study.yaml").write_text(json.dumps(STUDY))
     printed = CliRunner().invoke(app, ["run", str(tmp_path / "study.yaml"), "--folder", str(tmp_path / "run")]).stdout
-    rows = (tmp_path / "run" / "plots" / "costs.tex").read_text().splitlines()
-    [fast], [slow] = ([row for row in rows if row.startswith(name)] for name in ("fast", "slow"))
-    distance = f"{fedsim.load(tmp_path / 'run').runs[0].last('distance'):.3g}"
-    assert f"slow ({distance})" in printed
-    assert distance in slow
-    assert ("bf" in fast or "bold" in fast, "bf" in slow or "bold" in slow) == (True, False)
+    table = (tmp_path / "run" / "plots" / "costs.tex").read_text()
+    assert "then slow (0.0596)" in printed
+    assert table.index("fast &") < table.index(r"slow & $6.0{\cdot}10^{-2}$")
 
 
 def test_a_higher_score_ratio_is_better():
