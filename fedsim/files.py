@@ -18,6 +18,7 @@ from typing import IO
 from fedsim.errors import InputError, RunError
 
 UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EIO)
+LONGEST_WINDOWS_FOLDER = 247  # characters in its path, by default; that of a file may have 259
 TEMPORARY_SUFFIX = ".tmp"
 REPLIES = "replies.log"  # the file in the folder of a run that has the replies of an app's clients
 
@@ -83,6 +84,19 @@ SETTLED = 2.0  # seconds after which a further change of a file certainly change
 _hashes: dict[tuple[str, int, int, int], str] = {}
 
 
+def is_unwritable(error: OSError) -> bool:
+    """Return whether an error comes from a full or read-only disk, or from a path that is too long for Windows."""
+    return error.errno in UNWRITABLE or _has_long_path(error)
+
+
+def _has_long_path(error: OSError) -> bool:
+    # Windows reports a path that is too long as a missing file.
+    if sys.platform != "win32" or error.errno != errno.ENOENT:
+        return False
+    paths = filter(None, (error.filename, error.filename2))
+    return any(len(os.path.abspath(path)) > LONGEST_WINDOWS_FOLDER for path in paths)
+
+
 def unwritable(place: Path | str, error: OSError) -> RunError:
     """Return the error of a run whose results cannot be written."""
     # If NumPy can write only a part of the data, it raises an error without an error number.
@@ -92,6 +106,8 @@ def unwritable(place: Path | str, error: OSError) -> RunError:
         remedy = "Free some space"
     elif error.errno == errno.EFBIG:
         remedy = "Raise the limit on the size of files (ulimit -f)"
+    elif _has_long_path(error):
+        remedy = "Choose a folder with a shorter path, or enable long paths in Windows"
     else:
         remedy = "Make it writable"
     return RunError(f"{place}: results cannot be written: {error.strerror or error}. {remedy}")

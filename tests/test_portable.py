@@ -1,6 +1,8 @@
 """What runs on Linux runs on Windows and macOS, as far as that can be told here."""
 
 import ctypes
+import errno
+import io
 import os
 import re
 import signal
@@ -16,7 +18,7 @@ import pytest
 from support.written_results import study
 
 import fedsim
-from fedsim.errors import InputError, shell_word
+from fedsim.errors import InputError, RunError, shell_word
 from fedsim.files import unnamed_file
 from fedsim.parallel.detect import connect
 from fedsim.parallel.signals import handled_by, signal_self
@@ -115,6 +117,30 @@ def test_a_name_that_windows_rejects_for_its_end_is_explained(monkeypatch, name)
     monkeypatch.setattr(sys, "platform", "win32")
     with pytest.raises(InputError, match="on Windows, do not end it with a dot or a space"):
         run(TINY | {"name": name})
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="forks")
+@pytest.mark.parametrize("length", [200, 210, 215, 245])
+def test_a_path_that_is_too_long_for_windows_is_explained(monkeypatch, tmp_path, length):
+    """Whichever file of a tuned study first exceeds 259 characters, the study ends, and names the remedy."""
+
+    def limited(act, longest):
+        def call(path, *arguments, **options):
+            if len(str(path)) > longest:
+                raise FileNotFoundError(errno.ENOENT, "No such file or directory", str(path))
+            return act(path, *arguments, **options)
+
+        return call
+
+    for module, name, longest in ((io, "open", 259), (os, "open", 259), (os, "mkdir", 247)):
+        monkeypatch.setattr(module, name, limited(getattr(module, name), longest))
+    monkeypatch.setattr("fedsim.files.sys", SimpleNamespace(platform="win32"))
+    monkeypatch.setattr(worker_pool, "_worker", START_WORKER)
+    monkeypatch.setattr(worker_pool, "may_fork", lambda: True)  # Forks inherit the limit.
+    tuned = TINY | {"sweep": {"algorithm.eta": [0.1, 0.2]}, "select": {"metric": "distance", "seeds": 1}}
+    with pytest.raises(RunError, match="Choose a folder with a shorter path"):
+        run(tuned, folder=str(tmp_path / "x").ljust(length, "x"))
 
 
 def test_only_a_handled_signal_is_raised(monkeypatch):

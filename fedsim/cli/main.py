@@ -14,7 +14,7 @@ import typer
 
 from fedsim.cli import examining, listing, models, presenting, running
 from fedsim.cli.job import is_rank_zero, leave_job, results_folder_hint, tell_torchrun
-from fedsim.files import UNWRITABLE, unwritable
+from fedsim.files import is_unwritable, unwritable
 
 app = typer.Typer(
     name="fedsim",
@@ -122,7 +122,7 @@ def _exit_if_explainable(error: Exception) -> None:
     """Exit with a message and no traceback if a file cannot be written, or if the command line is wrong."""
     from fedsim.errors import printable
 
-    if isinstance(error, OSError) and error.errno in UNWRITABLE:
+    if isinstance(error, OSError) and is_unwritable(error):
         leave_job(error)
         print(printable(f"fedsim: {unwritable(error.filename or 'output', error)}"), file=sys.stderr)
         sys.exit(1)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import Diverged, InputError, shell_word, with_user_traceback
-from fedsim.files import UNWRITABLE, unwritable
+from fedsim.files import is_unwritable, unwritable
 from fedsim.parallel.collectives import connected
 from fedsim.privacy.joint_spending import composed
 from fedsim.results.folder import RUN, SCENARIO, WRITTEN, RunFolder, write_facts
@@ -126,7 +126,7 @@ def attach_folder_to_errors(root: Path, removes_if_rejected: bool) -> Iterator[N
     fedsim has chosen itself.
 
     Raises:
-        RunError: replaces an `OSError` if the disk is full or has become read-only.
+        RunError: replaces an `OSError` if the disk is full or has become read-only, or if a path is too long.
     """
     try:
         with _explaining_unwritable_disk(root), with_user_traceback():
@@ -141,11 +141,11 @@ def attach_folder_to_errors(root: Path, removes_if_rejected: bool) -> Iterator[N
 
 @contextmanager
 def _explaining_unwritable_disk(root: Path) -> Iterator[None]:
-    """Replace an `OSError` by a `RunError` if it means that the disk is full or has become read-only."""
+    """Replace an `OSError` by a `RunError` if it means that results cannot be written in this place."""
     try:
         yield
     except OSError as error:
-        if error.errno not in UNWRITABLE:
+        if not is_unwritable(error):
             raise
         raise unwritable(Path(error.filename or root), error) from error
 

@@ -23,6 +23,7 @@ import numpy as np
 from fedsim.columns import has_reached
 from fedsim.components import user_code
 from fedsim.errors import Diverged, DivergedAlone, InputError, Unavailable
+from fedsim.files import is_unwritable
 from fedsim.parallel.collectives import connected
 from fedsim.results.comparison.endings import budget_of
 from fedsim.results.folder import RUN, SCENARIO, RunFolder, from_json, to_json, write_pending_trials
@@ -167,9 +168,13 @@ def _locking(folder: Path) -> Iterator[bool]:
         if not files.is_in_table:
             yield stack.enter_context(holding(folder, lends=True))
             return
-        with suppress(FileNotFoundError):  # Another command has just removed the folder.
+        try:
             folder.mkdir(exist_ok=True)
             got_lock = stack.enter_context(holding(folder, lends=True))
+        except FileNotFoundError as error:
+            # Unless the path is too long, another command has just removed the folder.
+            if is_unwritable(error):
+                raise
         yield got_lock
     # Two commands may now lock different files of the same name. But both find that the trial has ended.
     if got_lock and files.is_in_table and has_ended(folder):
