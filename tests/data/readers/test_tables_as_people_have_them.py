@@ -27,7 +27,7 @@ from fedsim.formats.text import rows
 
 def read(folder: Path, text: str, file: str = "t.csv", **keys: Any) -> Data:
     """Write a table and read it."""
-    (folder / file).write_text(text, encoding="utf-8")
+    (folder / file).write_text(text, encoding="utf-8", newline="")
     return load({"kind": "csv", "file": file, "label": "y", **keys}, folder)
 
 

@@ -16,7 +16,7 @@ EXPECTED = {"ab": (80, 10), "ba": (80, 10), "bc": (12.5, 20), "cb": (12.5, 20)}
 
 def network_of(folder, files, **keys):
     for name, text in files.items():
-        (folder / name).write_text(text, encoding="utf-8")
+        (folder / name).write_text(text, encoding="utf-8", newline="")
     return read(NetworkFiles(**keys), folder, "cluster.network")
 
 
