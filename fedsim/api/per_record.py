@@ -42,7 +42,8 @@ class RecordGradients(Protocol):
     """Per-record gradients of a problem.
 
     Attributes:
-        chunk: number of records that are processed at a time.
+        chunk: number of records that are processed at a time. With the optional attribute `least_chunk`, a last chunk
+            of fewer records than that joins the one before it.
     """
 
     chunk: int

@@ -76,8 +76,10 @@ def clipped_sum(
 
     total = torch.zeros_like(point)
     chunk_size = chunk or gradients.chunk
-    for begin in range(0, len(records), chunk_size):
-        part = slice(begin, begin + chunk_size)
+    begins = list(range(0, len(records), chunk_size))
+    if len(begins) > 1 and len(records) - begins[-1] < getattr(gradients, "least_chunk", 1):
+        del begins[-1]  # The last records would be slow on their own, so they join the chunk before them.
+    for part in map(slice, begins, [*begins[1:], None]):
         _add_clipped_gradients(total, gradients_of, records[part], record_weights[part], clip)
     return total.to(x.device)
 

@@ -24,7 +24,7 @@ from fedsim.problems.models.transformer import Transformer
 from fedsim.problems.networks.layer_records import LayerRecords
 from fedsim.problems.networks.module import ModuleProblem
 from fedsim.problems.networks.single_records import PlainRecords
-from fedsim.problems.record_forms import Factors
+from fedsim.problems.record_forms import Factors, joined
 
 M, WIDTH = 5, 32
 DTYPES = [torch.float32, torch.float64]
@@ -119,6 +119,7 @@ CASES = {
     "images": (images, (2, 7, 6), "WWFW"),
     "sounds": (sounds, (2, 7), "WWWW"),
     "volumes": (lambda: flat(nn.Conv3d(1, 2, (1, 2, 3), padding="valid")), (1, 3, 4, 5), "WW"),
+    "many patches": (lambda: flat(nn.Conv2d(2, 2, 7, padding=3), nn.AvgPool2d(7)), (2, 28, 28), "WW"),
     "built-in cnn": (lambda: ResidualCNN(64, 3, widths=[2]), (64,), "WWWW"),
     "built-in transformer": (lambda: flat(Transformer(4, 4, layers=1)), TOKENS, "RRFFFFWW"),
 }
@@ -282,6 +283,32 @@ def test_a_tiny_signal_with_a_huge_input_keeps_its_weight():
     """The weighted signal would be rounded up to the smallest number of float32, which is 1.75 times as large."""
     form = Factors(torch.full((1, 1, 1), 1e-30), torch.full((1, 1, 1), 1e37))
     assert float(form.sum(torch.tensor([8e-16], dtype=torch.float64))) == pytest.approx(8e-9, rel=1e-6, abs=0)
+
+
+def test_a_difference_includes_the_changed_inputs_of_any_use():
+    """A layer first gets the records, and then its own outputs. Only the former are equal at both points."""
+    torch.manual_seed(0)
+    records, *values = torch.randn(7, M, 1, WIDTH)
+    new, old = (joined([Factors(a, records, True), Factors(b, c)]) for a, b, c in (values[:3], values[3:]))
+    assert isinstance(new, Factors)
+    assert torch.allclose(new.minus(old).whole(), new.whole() - old.whole(), atol=1e-5)
+
+
+@pytest.mark.parametrize(("m", "expected"), [(0, []), (1, [1]), (4, [2, 2]), (5, [2, 3])])
+def test_too_few_last_records_join_the_chunk_before_them(m, expected):
+    """Each record still counts once."""
+    sizes = []
+
+    class InPairs:
+        chunk = least_chunk = 2
+
+        def at(self, node, records, x):
+            sizes.append(len(records))
+            return Explicit(torch.eye(M).double()[records], [M])
+
+    total = clipped_sum(InPairs(), 0, np.arange(m), np.ones(m), torch.zeros(M).double(), Clip(0.5))
+    assert sizes == expected
+    assert total.tolist() == [0.5] * m + [0] * (M - m)
 
 
 def test_norms_are_measured_again_after_a_record_is_left_out():

@@ -5,7 +5,7 @@ The model runs under `vmap`, on batches of one record. Each function of torch th
 - A linear map, a convolution or an embedding computes with the weight that all records share. Its input and the
   gradient of its output give this use's part of each record's gradient.
 - Any other function gets a separate view of the tensor for each record, for which autograd finds explicit gradients.
-  Attention is one such function, with all its projections.
+  Attention is one such function, with all its projections. So is a convolution with groups or with many patches.
 
 A tensor's gradient is the sum over its uses in this very pass. So nothing is assumed about weights that are tied, used
 twice or used outside their layer. The model needs a proof (`proof.py`), which shows that it reaches its parameters only
@@ -14,6 +14,7 @@ through functions of torch, and calls the same ones for all records and at all p
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
@@ -24,6 +25,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch import nn
 from torch._C import _functorch  # pyright: ignore[reportAttributeAccessIssue]
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 from torch.func import vmap
@@ -39,6 +41,7 @@ from fedsim.problems.record_forms import ByLayer, Factors, Form, Rows, Whole, jo
 # The estimated memory of a pass. It does not depend on the free memory, because the chunks determine the rounding.
 CPU_BYTES, DEVICE_BYTES = 1 << 25, 1 << 28
 MODELS_PER_PASS = 4  # A pass may always use the memory of this many models, because its sum has the size of one.
+MOST_PATCH_NUMBERS = 1 << 16  # of one record. Copying more takes longer than explicit gradients by a convolution.
 CONVOLUTIONS = torch.conv1d, torch.conv2d, torch.conv3d
 RECURRENCES = torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu
 
@@ -59,14 +62,17 @@ class LayerRecords:
         self._step = loop.step
         self._layout = layout = loop.layout
         self._records = records
-        self._recurrent_layers = [layer for layer in layout.model.modules() if isinstance(layer, torch.nn.RNNBase)]
+        self._recurrent_layers = [layer for layer in layout.model.modules() if isinstance(layer, nn.RNNBase)]
         layers = groupby(range(len(layout.names)), key=lambda tensor: layout.names[tensor].rpartition(".")[0])
         self._tensors_by_layer = [list(tensors) for _, tensors in layers]
 
         uses = self._uses(*example, layout.initial)
         form_bytes = sum(form.nbytes for forms in uses for form in {*forms, joined(forms)})
         budget = max(CPU_BYTES if layout.initial.is_cpu else DEVICE_BYTES, MODELS_PER_PASS * layout.initial.nbytes)
-        self.chunk = max(1, budget // (loop.effects.record_bytes + form_bytes))
+        # On the CPU, torch takes a far slower kernel for the convolution of a single volume.
+        has_volumes = any(isinstance(layer, (nn.Conv3d, nn.ConvTranspose3d)) for layer in layout.model.modules())
+        self.least_chunk = 2 if has_volumes else 1
+        self.chunk = max(self.least_chunk, budget // (loop.effects.record_bytes + form_bytes))
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> ByLayer:
         """Return the gradients of these records of a node at `x [dim]`."""
@@ -179,14 +185,16 @@ class _Interception(TorchFunctionMode):
         if func is F.embedding:
             return partial(self._embedding, weight, options["padding_idx"])
         bias = args[2] if len(args) > 2 else None
-        has_plain_bias = bias is None or (isinstance(bias, torch.nn.Parameter) and bias.shape == weight.shape[:1])
+        has_plain_bias = bias is None or (isinstance(bias, nn.Parameter) and bias.shape == weight.shape[:1])
         if options or not has_plain_bias:
             return None
         if func is F.linear and weight.dim() == 2:
             return partial(self._linear, weight, bias)
         if func in CONVOLUTIONS:
             stride, padding, dilation, groups = args[3:]
-            if groups == 1:
+            positions = math.prod(args[0].shape[2 - weight.dim() :]) // math.prod(stride)
+            patch_numbers = positions * weight.shape[1:].numel()
+            if groups == 1 and patch_numbers <= max(MOST_PATCH_NUMBERS, weight.numel()):
                 return partial(self._convolution, func, weight, bias, _Windows(stride, padding, dilation))
         return None
 
