@@ -14,12 +14,13 @@ from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.metrics import log_loss
 from sklearn.model_selection import train_test_split
 from support.launching import cli, launch, needs_mpi
-from support.runs import interrupted_run
+from support.runs import interrupted_run, prepared_run
 from support.sites import PRIVATE, RANGES, patients, save, scenario, trained
 
 import fedsim
 from fedsim.errors import InputError
 from fedsim.results.folder import write_facts
+from fedsim.results.preparation_file import fitted_of
 
 NEW = patients(30, seed=9)
 INPUTS = ["height", "sex", "age", "ward"]
@@ -290,6 +291,14 @@ def test_the_command_writes_numbers_as_numbers_and_text_as_text(tmp_path):
         np.testing.assert_allclose(written.sum(axis=1), np.ones(120))
     assert "would replace" in cli("predict", "logistic", "site0.csv", "site0.csv", cwd=tmp_path).stderr
     assert "format of torch.save" in cli("export", "logistic", "model.csv", cwd=tmp_path).stderr
+
+
+def test_a_covered_preparation_has_no_mean_of_the_records():
+    """A private run only saves the filled values that follow from public ranges."""
+    ranges = {key: RANGES[key] for key in ("sex", "ward", "age")}
+    problem = prepared_run(scenario(ranges=ranges, normalise="rows", missing="mean")).problem
+    assert "height" in fitted_of(problem, is_private=False).preparation.filled
+    assert fitted_of(problem, is_private=True).preparation.filled == {"age": 55, "sex": None, "ward": None}
 
 
 @pytest.mark.slow
