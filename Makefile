@@ -17,7 +17,7 @@ INSTALL_TOOLS ?= $(PIP)
 # Hundreds of tests start processes, which would compile the project anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: quickstart check check-component test test-slow test-long test-slurm search search-methods mutants lint docs bench suite clean
+.PHONY: quickstart check check-component test test-slow test-long test-slurm test-windows search search-methods mutants lint docs bench suite clean
 
 $(BIN)/pip:
 	@for python in $(PYTHONS); do $$python $(IS_SUPPORTED) && exec $$python -m venv $(VENV); done; \
@@ -60,6 +60,16 @@ test-long: $(VENV)/.test
 # The job scripts and `--on slurm` on a private Slurm. This needs root and Debian. Run it before a release.
 test-slurm: $(VENV)/.test
 	PATH="$(abspath $(BIN)):$$PATH" tests/slurm/private-slurm.sh $(PYTEST) tests/slurm
+
+# A user's first steps, and quick tests on files and texts, under Wine. Run it before a release.
+# With -P, the tests import the installed package. One test needs a symbolic link, which Wine 8 does not create.
+ON_WINDOWS := tests/windows tests/test_portable.py tests/scenario/test_scenario.py \
+  tests/results/test_run_folder.py tests/results/test_facts_files.py tests/runtime/test_checkpoints.py \
+  tests/data/readers/test_tables_as_people_have_them.py tests/topology/readers/test_graph_files.py \
+  tests/topology/readers/test_networks.py \
+  --deselect 'tests/runtime/test_checkpoints.py::test_only_the_files_of_checkpoints_are_removed[True]'
+test-windows:
+	tests/windows/wine.sh python -P -m pytest -q -m "not slow" $(ON_WINDOWS)
 
 # Random combinations of features, from a new seed, until Ctrl-C. SEARCH="--count 300" limits them.
 search: $(VENV)/.test
@@ -105,4 +115,4 @@ suite: $(VENV)/.installed
 	$(BIN)/python -m benchmarks.suite $(TASKS)
 
 clean:
-	rm -rf $(VENV) .oldest .newest runs site docs/api/generated
+	rm -rf $(VENV) .oldest .newest .wine runs site docs/api/generated
