@@ -59,8 +59,9 @@ class Lora(nn.Module):
         return self.bert(input_ids=tokens).logits
 
 
-def block(inputs: int, outputs: int) -> list[nn.Module]:
-    return [nn.Conv2d(inputs, outputs, 3, padding=1), nn.GroupNorm(4, outputs), nn.ReLU(), nn.AvgPool2d(2)]
+def block(inputs: int, outputs: int, kernel: int = 3) -> list[nn.Module]:
+    convolution = nn.Conv2d(inputs, outputs, kernel, padding=kernel // 2)
+    return [convolution, nn.GroupNorm(4, outputs), nn.ReLU(), nn.AvgPool2d(2)]
 
 
 def head(inputs: int, hidden: int, activation: nn.Module) -> list[nn.Module]:
@@ -76,6 +77,10 @@ MODELS: dict[str, Callable[[int], tuple[nn.Module, torch.Tensor]]] = {
     "group-norm": lambda n: (
         nn.Sequential(*block(3, 16), *block(16, 32), nn.Flatten(), *head(2048, 128, nn.ReLU())),
         torch.randn(n, 3, 32, 32),
+    ),
+    "large-cnn": lambda n: (
+        nn.Sequential(*block(3, 16, 5), *block(16, 32, 5), *block(32, 32, 5), nn.Flatten(), nn.Linear(2048, 10)),
+        torch.randn(n, 3, 64, 64),
     ),
     "embedding": lambda n: (Text(10_000, 32, nn.Identity()), torch.randint(10_000, (n, 64))),
     "transformer": lambda n: (
@@ -129,8 +134,9 @@ def opacus_round(model: nn.Module, data: TensorDataset, mode: str) -> Callable[[
 def times(name: str, n_records: int) -> str:
     model, data = task(name, n_records)
     scripts = [opacus_round(model, data, mode) for mode in MODES]
-    ours, *theirs = fastest(scripts, ROUNDS, **sections(model, data, DP_GD))
-    [differences] = fastest([], ROUNDS, **sections(model, data, DIFF2))
+    rounds = 1 if name == "large-cnn" else ROUNDS  # One of its rounds takes a second.
+    ours, *theirs = fastest(scripts, rounds, **sections(model, data, DP_GD))
+    [differences] = fastest([], rounds, **sections(model, data, DIFF2))
     fedsim_us, hooks_us, ghost_us = (1e3 * milliseconds / n_records for milliseconds in (ours, *theirs))
     return (
         f"fedsim {fedsim_us:.0f}, hooks {hooks_us:.0f}, ghost {ghost_us:.0f} microseconds for each record;"

@@ -1,16 +1,19 @@
 """Networks and large models against scripts that were written for them: `python -m benchmarks.large_models [NAME ...]`.
 
-The names are those of the functions in `ALL`. Every figure is the time of fedsim with its default settings, divided by
-that of the baseline. Times are CPU seconds, except in `two_cores`.
+The names are those of the functions in `ALL`. Except in `memory`, a figure is the time of fedsim with its default
+settings, divided by that of the baseline. Times are CPU seconds, except in `two_cores`.
 """
 
 from __future__ import annotations
 
 import copy
+import multiprocessing
 import os
 import sys
 import time
 from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -109,7 +112,39 @@ def large_dimension() -> None:
     report("dimension 10^7: all but the two rounds, against the whole run", whole - (marks[-2] - marks[1]), whole)
 
 
-ALL = networks, two_cores, large_dimension
+NODES, DEPTH, WIDTH = 4, 10, 1024
+ON_GRAPHS = {"cdproxsgt": {"eta": 0.01, "compress": {"kind": "top_k", "ratio": 0.05}}, "dadao": {"init": "local"}}
+
+
+def perceptron(width: int) -> nn.Module:
+    blocks = [layer for _ in range(DEPTH) for layer in (nn.Linear(width, width), nn.LayerNorm(width), nn.GELU())]
+    return nn.Sequential(nn.Linear(64, width), *blocks, nn.Linear(width, 10))
+
+
+def peak_after_run(kind: str, width: int) -> int:
+    """Return the peak memory of this process in bytes, after four rounds on a ring."""
+    records = torch.randn(16 * NODES, 64), torch.arange(16 * NODES) % 10
+    marks_of_run(
+        topology={"kind": "ring", "n": NODES},
+        problem=fedsim.Network(lambda: perceptron(width), records, L=10, mu=0.1),
+        algorithm={"kind": kind, "batch": {"size": 8}, **ON_GRAPHS[kind]},
+        schedule={"horizon": 4},
+        record={"every": 4},
+    )
+    return 1024 * int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])
+
+
+def memory() -> None:
+    """The peak memory of a whole run with a model of 42 MB, above that with a tiny one. It needs Linux."""
+    model_bytes = 4 * DEPTH * WIDTH**2
+    spawn = multiprocessing.get_context("spawn")
+    for kind in ON_GRAPHS:
+        with patch.dict(os.environ, FEDSIM_CORES="1"), ProcessPoolExecutor(1, spawn) as process:
+            tiny, large = process.map(peak_after_run, [kind, kind], [16, WIDTH])
+        print(f"{kind}: a peak of {(large - tiny) / (NODES * model_bytes):.1f} models for each node", flush=True)
+
+
+ALL = networks, two_cores, large_dimension, memory
 
 if __name__ == "__main__":
     for measure in ALL:
