@@ -4,8 +4,11 @@ claim: >-
   A small transformer learns Python's help texts character by character. The topics are sorted over a ring of eight
   nodes (step size 0.5, batches of 4, clipping at 1). Texts differ less than digits do, so tracking does not improve
   the loss: all four methods go from 4.9 to 2.5 nats per character in 300 steps. D-PSGD sends half of the bytes of
-  DProxSGT, and the squared distance between its nodes is twice as large. With the largest 10 % of the coordinates, an
-  eighth of the bytes is enough. Two minutes. The methods have fixed values, and are not tuned.
+  DProxSGT. With the largest 10 % of the coordinates, an eighth of the bytes is enough, and the run is stable although
+  notes recommend smaller gammas. `fedsim compare FOLDER --at round=300` shows the squared distance between the nodes:
+  twice that of DProxSGT for D-PSGD, and about 70 times with compression. Two minutes. The methods have fixed values,
+  and are not tuned.
+question: {metric: test_loss, cost: bytes}
 seed: 0
 seeds: 3
 topology: {kind: ring, n: 8}

@@ -2,10 +2,10 @@
 name: moe-rules
 claim: >-
   Expert-parallel training of a small byte-level transformer with an equal number of steps. Biases that follow the
-  loads balance the experts at least as well as an auxiliary loss of 0.01. On the first seed, MaxVio on held-out text
-  is 0.30 (sign), 0.25 (prop), 0.56 (auxiliary loss), and 4.3 without a rule. The loss is 2.33 to 2.35 nats per byte
-  for all four, and differs more between seeds. Other processors give other figures, because training amplifies
-  rounding errors. The methods have fixed values, whereas `suite/bias-or-loss` tries several.
+  loads balance the experts at least as well as an auxiliary loss of 0.01. MaxVio on held-out text (`maxvio_global`) is
+  about 0.3 (sign), 0.2 (prop), 0.6 (auxiliary loss), and 4 without a rule. The loss is about 2.3 nats per byte for all
+  four, and differs more between seeds. Other processors give other figures, because training amplifies rounding
+  errors. The methods have fixed values, whereas `suite/bias-or-loss` tries several.
 seed: 0
 seeds: 3
 data_seed: each

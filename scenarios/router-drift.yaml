@@ -2,9 +2,9 @@
 name: router-drift
 claim: >-
   If the popular experts change over time, rules that follow past loads stay above the sampling floor of MaxVio
-  (0.075), and faster steps follow better: over the second half, prop 0.05 has 0.12, sign 1e-2 0.15, sign 1e-3 1.6,
-  and no rule 1.7. With loads that are eight steps old, sign 1e-2 has 0.93 to 1.0, and prop 0.05 fails (4.2 to 4.5).
-  The other values differ by less than 1 % between three seeds. The methods have fixed values, and are not tuned.
+  (0.075), and faster steps follow better: at the end, prop 0.05 has 0.13, sign 1e-2 0.16, sign 1e-3 1.4, and no rule
+  1.7. The step 0.05 is above `prop_limit` on purpose. With loads that are eight steps old, it fails (4.3), and sign
+  1e-2 has 1.1. The methods have fixed values, and are not tuned.
 seed: 0
 seeds: 3
 topology: {kind: server, n: 8}

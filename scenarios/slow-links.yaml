@@ -2,9 +2,10 @@
 name: slow-links
 claim: >-
   Four workers train a small language model that represents GPT-2. DiLoCo with 4 bits and overlap reaches a test loss
-  of 2.1 after 400 s on all three clusters. All-reduce needs 360 s in a rack, 1,821 s between data centres, and 16,168
-  s between homes, but it reaches the lowest final loss: 1.62, against 1.90 for DiLoCo and 2.02 with 4 bits and
-  overlap. The methods have fixed values, and are not tuned.
+  of 2.1 after about 400 s on all three clusters. All-reduce needs 360 s in a rack, 1,800 s between data centres, and
+  16,000 s between homes, but it reaches the lowest final loss: below 1.7, against 1.9 for DiLoCo and 2.0 with 4 bits
+  and overlap. All are observed after every 25 steps, which is too rare to separate the first two in the rack. The text
+  depends on the version of Python. The methods have fixed values, and are not tuned.
 seed: 0
 topology: {kind: server, n: 4}
 problem:

@@ -2,7 +2,8 @@
 name: when-dadao-wins
 claim: >-
   DADAO and three synchronous methods are tuned for each spread of the stragglers, on a grid of 64 nodes with fast links.
-  The answer says between which spreads the fastest method changes. Replace the cluster by yours.
+  The answer says between which spreads the fastest method changes. To save time, each method has one tuning on one seed,
+  and runs end at the target. The notes say how to check a close result. Replace the cluster by yours.
 topology: {kind: grid, rows: 8, columns: 8}
 problem: {kind: least_squares, data: {kind: dadao_regression}}
 cluster:

@@ -3,6 +3,7 @@ name: dadao-condition
 claim: >-
   DADAO's gradients grow about like the square root of the condition number L/mu, and those of NIDS, which is not
   accelerated, almost linearly. With the values of its theory, DADAO only overtakes a tuned NIDS above L/mu = 1,000.
+  Runs end at the target, and NIDS already wins at L/mu = 10 with the smallest step of the common grid.
   (Nabli & Oyallon, JMLR 26(207); two and a half minutes.)
 seeds: 3
 data_seed: 0

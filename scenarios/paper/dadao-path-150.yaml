@@ -2,9 +2,10 @@
 name: dadao-path-150
 claim: >-
   On a path of 150 nodes, DADAO reaches a precision of 1e-4 with half the gradients and a three-hundredth of the
-  communications of ADOM+ with multi-consensus. ADOM+ alone makes no progress. The dual methods MSDA and Continuized
-  send less, but Continuized needs 13 times as many (dual) gradients. (Nabli & Oyallon, JMLR 26(207), fig. 4, left;
-  four minutes.) All methods have their parameters from theory, without tuning.
+  communications of ADOM+ with multi-consensus. ADOM+ alone makes no progress with the same gradients, although a note
+  asks for more rounds. The dual methods MSDA and Continuized send less, but Continuized needs 13 times as many (dual)
+  gradients. (Nabli & Oyallon, JMLR 26(207), fig. 4, left; four minutes.) All methods have their parameters from theory,
+  without tuning.
 question: {to: distance=1e-4, cost: communications}
 seed: 0
 topology: {kind: path, n: 150}

@@ -3,6 +3,9 @@ name: router-regret
 claim: >-
   On new i.i.d. batches, the regret against the best fixed bias grows as theory predicts: like ln N for step sizes c/n
   with c lambda_2 > 1/2, like sqrt N for c/sqrt n, linearly for constant steps, and polynomially if c/n is too small.
+  The table has the regret after 3,000 batches, most of which comes from the first 300, except with 0.15/n. The
+  figure plots/regret.png shows its growth.
+question: {metric: regret}
 seed: 0
 topology: {kind: server, n: 1}
 problem: {kind: router_scores, fresh: true, tokens: 256, moe_num_experts: 8, moe_top_k: 2}
