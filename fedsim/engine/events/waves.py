@@ -212,7 +212,7 @@ class Waves:
         is_dual = batch.second_row[events] != NO_PEER  # Only an exchange has a second row.
         if not is_dual.any():  # Selecting rows would copy the points and the gradients of a large model.
             primal = self._gradients.primal(rows, points, self._state.gradients[rows])
-            return np.require(torch.as_tensor(primal).expand_as(points).numpy(), self._wave.point.dtype, "CW")
+            return np.require(torch.as_tensor(primal).expand_as(points).numpy(), self._wave.point.dtype, ["C", "W"])
 
         is_primal = ~is_dual
         gradients = np.empty_like(self._wave.point[:n_awaited])
