@@ -23,7 +23,7 @@ from fedsim.problems.models.residual_cnn import ResidualCNN
 from fedsim.problems.models.transformer import Transformer
 from fedsim.problems.networks.layer_records import LayerRecords
 from fedsim.problems.networks.module import ModuleProblem
-from fedsim.problems.networks.single_records import PlainRecords
+from fedsim.problems.networks.single_records import MappedRecords, PlainRecords
 from fedsim.problems.record_forms import Factors, joined
 
 M, WIDTH = 5, 32
@@ -332,6 +332,18 @@ def test_the_way_is_chosen_without_reading_a_record():
     problem._gradient_engine.feed.inputs.fill_(10 * WIDTH)
     assert isinstance(problem.per_record(), LayerRecords)
     assert problem.per_record().chunk == chunk
+
+
+@pytest.mark.slow
+def test_a_model_that_fails_on_made_up_records_is_still_batched():
+    """Its tokens start at 1, so the token 0 vetoes the pass by layers, but not `vmap` over the whole step."""
+    _, tokens, labels = case("table twice", torch.float32)
+    model = Net(lambda s, x: s.a(x - 1).mean(1), a=table())
+    problem = problem_of(model, tokens + 1, labels)
+    gradients, x, clip = problem.per_record(), problem.initial, Clip(0.3)
+    assert isinstance(gradients, MappedRecords)
+    expected = plain_terms(plain_gradients(model, problem.tensor_names, x, tokens + 1, labels), None, clip)
+    assert (contributions(gradients, x, clip) - expected).norm() < 1e-4
 
 
 def test_a_perceptron_with_its_own_forward_gets_no_formula():

@@ -92,6 +92,20 @@ def step(model, batch):
     return {"loss": torch.nn.functional.cross_entropy(outputs, batch[1]), "outputs": outputs, "labels": batch[1]}
 
 
+def series(node):
+    """Return four records. Only those of node 0 have unequal lengths, which vetoes `vmap` for their gradients."""
+    X, y = map(torch.from_numpy, loaded(node))
+    return [(X[j : j + 3 + j * (node == 0)].float(), y[j]) for j in range(4)]
+
+
+def step_on_series(model, batch):
+    return sum(torch.nn.functional.cross_entropy(model(x).mean(0), y) for x, y in batch) / len(batch)
+
+
+def wide():
+    return torch.nn.Sequential(torch.nn.Linear(7, 40), torch.nn.LayerNorm(40), torch.nn.Linear(40, 3))
+
+
 def cnn():
     nn = torch.nn
     return nn.Sequential(nn.Conv2d(2, 3, 3), nn.BatchNorm2d(3), nn.Dropout(0.2), nn.Flatten(), nn.Linear(12, 3))
@@ -127,6 +141,7 @@ CASES = {
     "sparse libsvm": on(data={"kind": "libsvm", "file": "{node}.svm", "dim": 130_000}),
     "mlp": on("module", NPZ, dtype="float32") | {"algorithm": {"kind": "dproxsgt", "eta": 0.1}},
     "private mlp": {"problem": fedsim.Network("mlp", clients=with_names)} | PRIVATE,
+    "private series": {"problem": fedsim.Network(wide, clients=series, step=step_on_series, collate=list)} | PRIVATE,
     "images": on("module", NPZ | {"file": "images{node}.npz", "test": ["U", "v"], "normalise": "channels"}) | FEDAVG,
     "cnn": {"problem": fedsim.Network(cnn, clients=lambda node: loaded(node, "images{}.npz"))} | FEDAVG,
     "padding": {"problem": fedsim.Network(tagger, clients=with_padding)} | FEDAVG,

@@ -6,6 +6,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from copy import copy
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -27,6 +28,21 @@ from fedsim.problems.networks.node_records import NodeRecords
 from fedsim.system.generators import generator_states, seeded
 
 NOISE_SCALE = 0.1  # noise on the initial parameters, because layers that start at 0 would hide the layers before them
+
+
+@dataclass
+class Verdicts:
+    """The results of the trials that read real records. Each is None before its trial.
+
+    Attributes:
+        is_mean: the result of `is_mean_of_records`.
+        vmap_agrees: whether `MappedRecords` agree with the plain loop.
+        is_shared: whether all ranks have taken the results of node 0.
+    """
+
+    is_mean: bool | None = None
+    vmap_agrees: bool | None = None
+    is_shared: bool = False
 
 
 class PlainRecords:
@@ -73,8 +89,11 @@ class MappedRecords(PlainRecords):
             ValueError: the records do not consist of tensors of the same shapes.
         """
         loop = self.loop
-        batches_of_one = [loop.feed(record_number) for record_number in record_numbers.split(1)]
-        stacks, structure = _stack_leaves(batches_of_one)
+        if loop.plain_loop_reason is None:  # A model with a proof has its records in the rows of two tensors.
+            stacks, structure = tree_flatten(loop.feed(record_numbers[:, None]))
+        else:
+            batches_of_one = [loop.feed(record_number) for record_number in record_numbers.split(1)]
+            stacks, structure = _stack_leaves(batches_of_one)
 
         def loss(point: torch.Tensor, leaves: list[Any]) -> torch.Tensor:
             inputs, labels = tree_unflatten(leaves, structure)
