@@ -12,11 +12,14 @@ from support.kinds import assert_covered
 import fedsim
 
 
-def test_every_algorithm_has_a_case():
+def test_every_algorithm_has_a_case(request):
     """For a registered algorithm without a case in `golden/cases.py`, the error asks for one."""
     spellings = [case for cases in CASES.values() for case in (cases if isinstance(cases, list) else [cases])]
     place = "tests/golden/cases.py, and run `python -m tests.golden --update CASE`"
     assert_covered("algorithm", {case["algorithm"]["kind"] for case in spellings}, place)
+    stored = json.loads((request.path.parent / "golden" / "golden.json").read_text())["cases"]
+    for name in CASES:
+        assert name in stored, f"run `python -m tests.golden --update {name}`"
 
 
 @pytest.fixture(scope="module")

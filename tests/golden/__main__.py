@@ -87,7 +87,7 @@ def _update(names: list[str]) -> int:
     old = stored.get("cases", {})
     new = outcomes(tree_of(None), {1: {name: CASES[name] for name in names or CASES}})
     for name, outcome in new.items():
-        text = difference(old[name], outcome, tolerance(name)) if name in old else "new"
+        text = difference(old[name], outcome, tolerance(name)) if name in old else difference({}, outcome) or "new"
         if text:
             print(f"{name}: {text}")
     if not all("digest" in outcome for outcome in new.values()):
@@ -102,7 +102,7 @@ def _update(names: list[str]) -> int:
         made = stored.get("made with", made)
         kept = old | kept
     GOLDEN.write_text(json.dumps({"made with": made, "cases": kept}, indent=1) + "\n")
-    print(f"{GOLDEN.name} is written; say in CHANGELOG.md, under 'Changed results', which numbers moved and why")
+    print(f"{GOLDEN.name} is written. If old numbers have moved, say why under 'Changed results' in CHANGELOG.md")
     return 0
 
 

@@ -3,6 +3,7 @@
 import gc
 import warnings
 from dataclasses import dataclass, fields
+from pathlib import Path
 from typing import NamedTuple
 
 import pytest
@@ -13,6 +14,7 @@ from training.loops import RECORDS, flat, network, simulated, step, through_file
 import fedsim
 from fedsim import Mix, Rows, StepSize, SyncAlgorithm
 from fedsim.api.step_sizes import Listed
+from fedsim.components import registry
 from fedsim.components.registry import find, kinds
 from fedsim.scenario.combinations import needs_server
 from fedsim.scenario.load import load_study
@@ -186,7 +188,7 @@ def test_a_warm_up_from_zero_is_finite_or_rejected(name):
     model, algorithm, topology, local = case(name)
     optimizer = fedsim.Optimizer(model, algorithm, topology, local=local)
     optimizer.param_groups[0]["lr"] = 0.0
-    if name in ("k_gt", "decentlam", "qg_dsgdm", "lead"):
+    if registry.find("algorithm", algorithm["kind"], Path()).divides_by_step:
         with pytest.raises(fedsim.InputError, match="divides by its step size"):
             step(model, optimizer, RECORDS[0])
         return
