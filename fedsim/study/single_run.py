@@ -95,6 +95,6 @@ def run_one(
             raise
         text = str(error)[:200] or "no memory"
         advice = "Use smaller batches, models or data"
-        if network_of(prepared.problem):
-            advice += ". The batches of metrics have their own key, as in record.batch: 2"
+        if network := network_of(prepared.problem):
+            advice += f". {network.advice_on_metric_memory()}"
         raise RunError(f"{folder}: the run is too large for this machine ({text}). {advice}") from error

@@ -117,6 +117,18 @@ def test_the_error_on_memory_names_the_key(tmp_path):
     assert run(tmp_path / "small", problem, record={"batch": 2}).status == "finished"
 
 
+def test_the_error_on_memory_says_if_the_loss_gets_all_outputs(tmp_path):
+    """Smaller batches would not help."""
+
+    def loss(outputs, labels):
+        if len(labels) == 160:
+            raise MemoryError
+        return F.cross_entropy(outputs, labels)
+
+    with pytest.raises(RunError, match="outputs of all records at once"):
+        run(tmp_path, fedsim.Network(linear, (X, Y), (X.repeat(10, 1), Y.repeat(10)), loss=loss), record={"batch": 2})
+
+
 def test_a_problem_without_a_network_does_not_ignore_the_key_silently(tmp_path):
     """A note says that it has no effect."""
     result = run(tmp_path, {"kind": "quadratic"}, algorithm={"kind": "nids"}, record={"batch": 2})
@@ -164,6 +176,26 @@ def test_finished_runs_keep_no_backbone_and_store_it_once(tmp_path):
         assert trained.get_input_embeddings().weight is trained.get_output_embeddings().weight
         assert (result.folder / "frozen.npz").stat().st_size < 1.01 * 4 * backbone.num_parameters()
         assert "tiny model" not in str(result.facts["notes"])
+
+
+@pytest.mark.slow
+def test_the_unused_original_of_a_new_head_is_no_changed_weight(tmp_path):
+    """peft keeps it frozen, with other random numbers in every new model."""
+    import peft
+    import transformers
+
+    sizes = {"vocab_size": 9, "hidden_size": 4, "num_hidden_layers": 1, "num_attention_heads": 1}
+    transformers.BertModel(transformers.BertConfig(**sizes, intermediate_size=4)).save_pretrained(tmp_path / "bert")
+
+    def problem():
+        model = transformers.AutoModelForSequenceClassification.from_pretrained(tmp_path / "bert")
+        return fedsim.Network(peft.get_peft_model(model, peft.LoraConfig(task_type="SEQ_CLS")), (X.abs().long(), Y))
+
+    first, second = problem(), problem()
+    folder = run(tmp_path / "run", first, checkpoint={"every": 1}).folder
+    facts = fedsim.resume(folder, problem=second, overrides={"schedule.horizon": 2}).facts
+    assert "frozen weights" in facts["inputs"]
+    assert "changed_inputs" not in facts
 
 
 PROJECTED = """
@@ -261,6 +293,17 @@ def test_the_advice_of_dadao_can_be_followed_in_a_command(scenario_file, tmp_pat
     overrides = re.findall(r"problem\.\w+=[\d.]+", cli(*arguments, cwd=tmp_path).stderr)
     assert len(overrides) == 2
     assert cli(*arguments, *overrides, cwd=tmp_path).returncode == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("constants", "tuned"), [({}, ["problem.L", "problem.mu"]), ({"mu": 0.01}, ["problem.L"])])
+def test_baselines_tune_the_constants_that_a_network_leaves_open(constants, tuned, tmp_path):
+    """A section of a scenario gets the same search."""
+    problem = fedsim.Network(linear, (X / 8, Y), **constants)
+    select = {"metric": "loss", "at": {"gradients": 10}, "trials": 2}
+    study = run(tmp_path, problem, baselines=["dadao"], select=select, seeds=1, schedule={"horizon": 10})
+    [cell] = [choice["cell"] for choice in study.facts["select"]["choices"] if choice["variant"] == "dadao"]
+    assert [key for key in cell if key.startswith("problem.")] == tuned
 
 
 @pytest.mark.parametrize(("constants", "message"), [({"L": 0}, "Network.L"), ({"L": 1, "mu": 2}, "larger than L")])
