@@ -8,7 +8,7 @@ claim: >-
   notes recommend smaller gammas. `fedsim compare FOLDER --at round=300` shows the squared distance between the nodes:
   twice that of DProxSGT for D-PSGD, and about 70 times with compression. Two minutes. The methods have fixed values,
   and are not tuned.
-question: {metric: test_loss, cost: bytes}
+question: {metric: test_loss}
 seed: 0
 seeds: 3
 topology: {kind: ring, n: 8}

@@ -26,7 +26,7 @@ seeds: 3
 short: {schedule.horizon: 10, seeds: 1}
 baselines:
   # These values only hold for this task. To tune again, which takes about 15 minutes, add this to the command:
-  # 'baselines=[dproxsgt, cdproxsgt, decentralized_sgd, extra, push_diging]'
+  # "baselines=[dproxsgt, cdproxsgt, decentralized_sgd, extra, push_diging]"
   tuned:
     - report: {channel: {noise: 0}}
       values:

@@ -5,7 +5,7 @@ claim: >-
   tuned on the same grid. The best step sizes lie inside the grid (0.3 for D-PSGD, and 1 for the others). With equal
   samples, DProxSGT's best loss is within 1 % of all-reduce's, DEEPSTORM's within 5 % (it takes two gradients per
   record, so half the steps), and D-PSGD's 30 % higher. One minute.
-question: {metric: loss, at: {samples: 150000}}
+question: {metric: loss}
 seed: 0
 seeds: 3
 topology: {kind: ring, n: 20}

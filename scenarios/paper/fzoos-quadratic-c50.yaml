@@ -5,6 +5,7 @@ claim: >-
   ends farther away than all baselines. With gamma = 1 it is four times closer than the best baseline after 10,000
   function values. A learned gamma lies between. (Shu et al., FZooS, 2023, section 6.1; six minutes.) The methods have
   fixed values, whereas `suite/query-time` tunes them.
+question: {metric: distance, at: {queries: 10000}}
 seed: 1234
 seeds: 3
 data_seed: each
