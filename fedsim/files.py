@@ -190,7 +190,22 @@ def usable(place: Path) -> bool:
         place.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError:
         return False
-    return os.access(place, os.W_OK | os.X_OK)
+    return is_writable(place)
+
+
+def is_writable(folder: Path) -> bool:
+    """Return whether this process may add to an existing folder."""
+    if sys.platform != "win32":
+        return os.access(folder, os.W_OK | os.X_OK)
+    # On Windows, `os.access` ignores the permissions. The trial is a folder, because `C:\` allows these, but no files.
+    trial = unique_path(folder)
+    try:
+        trial.mkdir()
+    except OSError as error:
+        return not isinstance(error, PermissionError)  # Any other error gets its own message later.
+    with suppress(OSError):
+        trial.rmdir()
+    return True
 
 
 def keep_kernels() -> None:
@@ -212,9 +227,11 @@ def _ensure_writable_caches() -> None:
 
     numba needs a writable folder for its compiled kernels, and only looks in the package and in the home folder.
     """
-    if "NUMBA_CACHE_DIR" in os.environ or os.access(Path(__file__).parent, os.W_OK):
+    if "NUMBA_CACHE_DIR" in os.environ or is_writable(Path(__file__).parent):
         return
     cache = cache_folder()
+    if sys.platform == "win32":  # There, numba would try the package's folder for ever.
+        os.environ["NUMBA_CACHE_DIR"] = str(cache / "kernels")
     # `cache_folder` falls back to a temporary folder if the home folder is not writable.
     if cache.is_relative_to(tempfile.gettempdir()):
         os.environ["NUMBA_CACHE_DIR"] = str(cache / "kernels")

@@ -11,6 +11,7 @@ import sys
 import time
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import numpy as np
 import pandas as pd
@@ -18,6 +19,7 @@ import pytest
 from support.written_results import study
 
 import fedsim
+from fedsim import files
 from fedsim.errors import InputError, RunError, shell_word
 from fedsim.files import unnamed_file
 from fedsim.parallel.detect import connect
@@ -26,6 +28,7 @@ from fedsim.problems.black_boxes.evaluation import Command
 from fedsim.report import reproduce
 from fedsim.results.comparison.tables import written
 from fedsim.study import worker_pool
+from fedsim.study.folder import refuse_unwritable
 from fedsim.study.forks import Fork
 from fedsim.study.run import resume, run
 from fedsim.tools import doctor
@@ -214,6 +217,25 @@ def test_an_unnamed_file_leaves_nothing_and_is_not_tried_for_ever(monkeypatch, t
         with pytest.raises(PermissionError):
             unnamed_file(tmp_path)
     assert len(attempts) <= 2
+
+
+def test_a_read_only_folder_is_recognised_on_windows(monkeypatch, tmp_path):
+    """`os.access` allows every folder there. Results get an error, and kernels go to the user's cache."""
+
+    def deny(path, *_, **__):
+        raise PermissionError(path)
+
+    monkeypatch.setattr(files, "sys", SimpleNamespace(platform="win32"))
+    refuse_unwritable(tmp_path / "run")
+    assert not list(tmp_path.iterdir())
+
+    monkeypatch.setattr(Path, "mkdir", deny)
+    with pytest.raises(fedsim.InputError, match="read-only"):
+        refuse_unwritable(tmp_path / "run")
+    with patch.dict(os.environ, FEDSIM_CACHE="cache"):
+        os.environ.pop("NUMBA_CACHE_DIR", None)
+        files.keep_kernels()
+        assert os.environ["NUMBA_CACHE_DIR"] == str(Path("cache", "kernels"))
 
 
 def test_a_csv_table_leaves_its_line_ends_to_the_file(monkeypatch):

@@ -166,6 +166,7 @@ def compare(
         for note in frame.attrs["notes"]:
             print(f"note     {note}", file=sys.stderr)
 
+    text = text.removesuffix("\n")  # A CSV table would end with an empty row.
     needs_plain_text = format is not None or as_json or clients
     if out is not None:
         with writing(out):

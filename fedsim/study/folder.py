@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -10,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import Diverged, InputError, shell_word, with_user_traceback
-from fedsim.files import is_unwritable, unwritable
+from fedsim.files import is_unwritable, is_writable, unwritable
 from fedsim.parallel.collectives import connected
 from fedsim.privacy.joint_spending import composed
 from fedsim.results.folder import RUN, SCENARIO, WRITTEN, RunFolder, write_facts
@@ -100,7 +99,7 @@ def refuse_unwritable(root: Path) -> None:
     nearest_existing = next(path for path in (root, *root.absolute().parents) if path.exists())
     if not nearest_existing.is_dir():
         raise InputError(f"{root}: {nearest_existing} is not a folder. Choose another place for the results")
-    if not os.access(nearest_existing, os.W_OK | os.X_OK):
+    if not is_writable(nearest_existing):
         raise InputError(f"{nearest_existing}: this folder is read-only. Choose another place for the results")
 
 

@@ -27,7 +27,11 @@ class Process(Protocol):
 def end(process: Process) -> None:
     """End a process that has its own session, together with its child processes."""
     if sys.platform == "win32":
-        subprocess.run(["taskkill", "/F", "/T", "/PID", str(process.pid)], capture_output=True, check=False)
+        command = ["taskkill", "/F", "/T", "/PID", str(process.pid)]
+        with suppress(OSError, subprocess.TimeoutExpired):
+            subprocess.run(command, capture_output=True, check=False, timeout=60)
+        # A policy may block taskkill, but callers wait for the end of this process.
+        process.kill()
         return
     with suppress(ProcessLookupError, PermissionError):  # macOS raises the latter if all have ended.
         os.killpg(process.pid, signal.SIGKILL)

@@ -13,6 +13,7 @@ import pytest
 
 import fedsim
 from fedsim.errors import shell_word
+from fedsim.system.processes import end
 
 pytestmark = [pytest.mark.skipif(sys.platform != "win32", reason="needs Windows"), pytest.mark.timeout(900)]
 
@@ -151,3 +152,13 @@ def test_a_printed_word_passes_through_cmd():
     words = ["Jörg's (2)", r"runs\R&D", "a^2|b>c", 'drop=["a&b", "c"]', "my runs\\", r"a\"b", "", "top 10%", "a,b;c!"]
     Path("words.py").write_text("import sys; print(ascii(sys.argv[1:]))")
     assert cmd(f"python words.py {' '.join(map(shell_word, words))}").strip() == ascii(words)
+
+
+def test_a_process_that_ignores_its_parent_is_ended():
+    """Its pipe closes, too, although the python.exe of an environment starts a second process."""
+    script = "import time; print(flush=True); time.sleep(300)"
+    process = subprocess.Popen([sys.executable, "-c", script], **CAPTURED)
+    process.stdout.readline()
+    end(process)
+    process.communicate(timeout=60)
+    assert process.returncode != 0
