@@ -134,7 +134,8 @@ def memory() -> None:
     measured = in_new_process("runs_in_fedsim")
     print(f"peak of LoRA on DistilGPT-2: {measured['peak'] / baseline:.2f} x a torch loop's {baseline / 1e9:.2f} GB")
     print(f"growth of the peak with each further run: {measured['growth']:.2f} backbones")
-    print(f"frozen weights in the folder: {measured['stored']:.2f} backbones")
+    print(f"frozen weights in the folder: {measured['stored']:.2f} backbones", flush=True)
+    subprocess.run([sys.executable, "-m", "benchmarks.large_models", "memory"], check=True)
 
 
 # Methods
@@ -176,7 +177,7 @@ def methods() -> None:
 
 
 def digest_of_run(folder: Path) -> str:
-    return fine_tuned(folder / "run", algorithm=METHODS["cdproxsgt"]["algorithm"] | {"eta": 1.0}).digest
+    return fine_tuned(folder / "run", algorithm=METHODS["cdproxsgt"]["algorithm"] | {"eta": 0.3}).digest
 
 
 def launchers() -> None:
