@@ -31,6 +31,7 @@ def end(process: Process) -> None:
         with suppress(OSError, subprocess.TimeoutExpired):
             subprocess.run(command, capture_output=True, check=False, timeout=60)
         # A policy may block taskkill, but callers wait for the end of this process.
+        assert isinstance(process, subprocess.Popen), "Windows has no forks"
         process.kill()
         return
     with suppress(ProcessLookupError, PermissionError):  # macOS raises the latter if all have ended.
