@@ -9,9 +9,8 @@ from typing import TYPE_CHECKING
 from fedsim.algorithms.cdproxsgt import BEER, CDProxSGT, ChocoSGD
 from fedsim.algorithms.ifca import IFCA
 from fedsim.algorithms.steps import is_custom
-from fedsim.api.problem import smooth_part
 from fedsim.api.rows import squares
-from fedsim.problems.networks.module import ModuleProblem
+from fedsim.problems.build import network_of
 from fedsim.runtime.start import start_rows
 
 if TYPE_CHECKING:
@@ -25,8 +24,8 @@ def notes_on_start(p: Prepared) -> Iterator[str]:
     method = p.algorithm
     if not isinstance(method, CDProxSGT | ChocoSGD | BEER | IFCA) or is_custom(method.start):
         return
-    network = smooth_part(p.problem)
-    if not isinstance(network, ModuleProblem) or network.built_in_keys or not p.setting.common_start:
+    network = network_of(p.problem)
+    if network is None or network.built_in_keys or not p.setting.common_start:
         return
     start = start_rows(p.scenario, p.problem, p.layout)[:1]
     typical_weight = math.sqrt(float(squares(start).sum()) / p.problem.dim)
