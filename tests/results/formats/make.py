@@ -54,6 +54,13 @@ RUNS = {
         "schedule": {"horizon": 12},
         "cluster": {**UNEQUAL, "loss": 0.2},
     },
+    "channel": {
+        "topology": {"kind": "ring", "n": 5},
+        "problem": RIDGE,
+        "algorithm": {"kind": "choco_sgd", "eta": 0.02},
+        "schedule": {"horizon": 12},
+        "channel": {"noise": 0.01, "drop": {"p": 0.2, "r": 0.5}, "delay": {"max": 3}},
+    },
     "clients": {
         "topology": {"kind": "server", "n": 8},
         "problem": RIDGE,

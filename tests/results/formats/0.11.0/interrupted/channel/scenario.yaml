@@ -1,0 +1,46 @@
+name: channel
+seed: 0
+data_seed: 0
+topology:
+  kind: ring
+  n: 5
+problem:
+  kind: ridge
+  l2: 0.5
+  data:
+    kind: synthetic_regression
+    samples: 12
+    dim: 4
+algorithm:
+  kind: choco_sgd
+  eta: 0.02
+schedule:
+  horizon: 12.0
+  kind: rounds
+record:
+  every: 2.0
+  metrics: null
+  output: flowed
+channel:
+  noise: 0.01
+  drop:
+    p: 0.2
+    r: 0.5
+    bad: 1.0
+    good: 0.0
+  delay:
+    max: 3
+    min: 0
+  missing: last
+checkpoint:
+  every: 5.0
+start:
+  kind: zeros
+  scale: 1.0
+engine:
+  transport: auto
+  block: auto
+  device: cpu
+  player: auto
+  timeout: 120.0
+  frames: true

@@ -1,0 +1,40 @@
+name: network
+seed: 0
+data_seed: 0
+topology:
+  kind: ring
+  n: 4
+problem:
+  kind: module
+  model: mlp
+  hidden:
+  - 3
+  data:
+    kind: synthetic_classification
+    samples: 16
+    dim: 4
+    classes: 3
+algorithm:
+  kind: decentralized_sgd
+  eta: 0.05
+  batch:
+    size: 4
+schedule:
+  horizon: 12.0
+  kind: rounds
+record:
+  every: 2.0
+  metrics: null
+  output: flowed
+checkpoint:
+  every: 5.0
+start:
+  kind: problem
+  scale: 1.0
+engine:
+  transport: auto
+  block: auto
+  device: cpu
+  player: auto
+  timeout: 120.0
+  frames: true

@@ -1,0 +1,45 @@
+name: sites
+seed: 0
+data_seed: 0
+topology:
+  kind: server
+  n: 7
+problem:
+  kind: logistic
+  l2: 0.1
+  data:
+    kind: csv
+    file: data/{node}.csv
+    label: y
+    missing: mean
+    categorical:
+    - ward
+  weights: samples
+algorithm:
+  kind: scaffold
+  participants: 4
+  local_steps: 2
+  batch:
+    size: 4
+  optimiser:
+    kind: sgd
+    step: 0.05
+schedule:
+  horizon: 12.0
+  kind: rounds
+record:
+  every: 2.0
+  metrics: null
+  output: flowed
+checkpoint:
+  every: 5.0
+start:
+  kind: zeros
+  scale: 1.0
+engine:
+  transport: auto
+  block: auto
+  device: cpu
+  player: auto
+  timeout: 120.0
+  frames: true
