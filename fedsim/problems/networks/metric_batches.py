@@ -33,6 +33,13 @@ class MetricBatches(NamedTuple):
     record_length: float = 0.0
     least: int = 1
 
+    @property
+    def largest(self) -> int:
+        """An upper bound on the records of a batch."""
+        if not self.record_bytes:
+            return self.size
+        return min(self.size, max(math.ceil(METRIC_BYTES / self.record_bytes), 2 * self.least - 1))
+
     def split(self, record_numbers: torch.Tensor) -> list[torch.Tensor]:
         """Return the record numbers of each batch, for records of the same length as in the trial steps."""
         return [part for batch in record_numbers.split(self.size) for part in self._divided(batch, len(batch))]

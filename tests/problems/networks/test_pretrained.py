@@ -66,10 +66,12 @@ def test_the_bytes_of_a_batch_are_bounded_unless_the_user_sets_its_size(tmp_path
     assert ["set record.batch" in str(one.facts["notes"]) for one in runs] == [True, False, False]
 
 
-def test_the_batches_do_not_depend_on_the_memory_of_the_machine(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("n_fitting", "size"), [(1000, 3), (5, 3), (2, 2)])
+def test_the_batches_are_the_same_on_all_machines_that_have_room_for_them(n_fitting, size, tmp_path, monkeypatch):
     """Otherwise, ranks on different hosts would compute different losses."""
-    monkeypatch.setattr("fedsim.problems.networks.loop.memory", lambda: 500)
-    assert int(run(tmp_path, showing_its_batch()).last("test_loss")) == 12
+    monkeypatch.setattr(metric_batches, "METRIC_BYTES", 1)
+    monkeypatch.setattr("fedsim.problems.networks.loop._max_batch_size", lambda *_: n_fitting)
+    assert int(run(tmp_path, showing_its_batch()).last("test_loss")) == size
 
 
 @pytest.mark.slow

@@ -244,7 +244,7 @@ def test_a_batch_beyond_the_memory_is_divided_with_a_note(tmp_path, monkeypatch)
     monkeypatch.setattr(loop, "memory", lambda: 4000)
     sizes = []
     counting = lambda model, batch: (sizes.append(len(batch[0])), step(model, batch))[1]
-    result = run(tmp_path, fedsim.Network(mlp(), clients=[(X, Y)] * 2, step=counting), record={"batch": 8})
+    result = run(tmp_path, fedsim.Network(mlp(), clients=[(X, Y)] * 2, step=counting))
     assert max(sizes) < 24
     assert "exceeds the memory, and is divided" in str(result.facts["notes"])
     assert_same(result.model(), trained(mlp(), lambda m: step(m, (X, Y))["loss"]))
