@@ -150,7 +150,7 @@ class DADAO(DynamicsAlgorithm):
             raise InputError(
                 "dadao needs the smoothness L and the strong convexity mu, which are unknown for a network. Its"
                 " gradient step is 1 / (4 L), and a smaller mu / L gives more momentum. If SGD works with the step"
-                " 0.1, start with Network(..., L=2.5, mu=0.25), or for a file with problem.L=2.5 problem.mu=0.25. To"
+                " 0.1, start with Network(..., L=2.5, mu=0.25), or with problem.L=2.5 problem.mu=0.25 for a file. To"
                 ' tune both, add sweep: {"problem.L": [0.25, 1, 4], "problem.mu": [0.01, 0.1]} and select:'
                 ' {"metric": "loss"}'
             )
