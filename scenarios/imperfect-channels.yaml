@@ -6,7 +6,8 @@ claim: >-
   which is the best result under noise and under losses. Under delays, only Push-DIGing does better (4e-11), but
   under losses its weights vanish, and it makes no progress. CDProxSGT ends at 0.06 under noise and 0.15 under losses,
   since noise and losses stay in its copies for ever. Its tuning then nearly switches the gossip of the tracker off.
-  (One minute.)
+  Under losses, one seed of Push-DIGing blows up, so the test cannot confirm the lead over it. All methods get the same
+  rounds and one stored tuning on purpose, although notes ask for more. (One minute.)
 topology: {kind: ring, n: 8}
 problem:
   kind: logistic

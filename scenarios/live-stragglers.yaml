@@ -5,8 +5,10 @@ name: live-stragglers
 claim: >-
   If one of four processes is five times slower, synchronous gradient tracking takes about five times as long to the
   same precision. Asynchronous DADAO on real clocks takes about 1.5 times as long. Most of this is the price of its
-  rule for unequal speeds, without which a still slower process could make it diverge. The methods have fixed values,
-  and are not tuned.
+  rule for unequal speeds, without which a still slower process could make it diverge. Without a slow process,
+  gradient tracking is faster. Observations are rare on purpose, because they stop the clocks. The methods have fixed
+  values, and are not tuned.
+question: {to: distance=1e-6, cost: seconds}
 topology: {kind: ring, n: 8, order: given}
 problem:
   kind: ridge
