@@ -146,6 +146,7 @@ def test_finished_runs_keep_no_backbone_and_store_it_once(tmp_path):
     import peft
     import transformers
 
+    torch.manual_seed(0)
     sizes = {"vocab_size": 70_000, "n_embd": 32, "n_layer": 1, "n_head": 2, "n_positions": 4}
     transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes)).save_pretrained(tmp_path / "pretrained")
     backbone = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "pretrained")
@@ -162,7 +163,7 @@ def test_finished_runs_keep_no_backbone_and_store_it_once(tmp_path):
     gc.disable()
     try:
         problem = fedsim.Network(model, list(tokens), step=step)
-        first = run(tmp_path / "first", problem, algorithm=SGD | {"eta": 50})
+        first = run(tmp_path / "first", problem, algorithm=SGD | {"eta": 0.01})
         of_first = list(map(weakref.ref, embeddings.values()))
         second = run(tmp_path / "second", problem, algorithm=SGD | {"eta": 500})
         assert of_first
