@@ -19,7 +19,8 @@ STORED = [task for task, scenario in SCENARIOS.items() if is_store(scenario.get(
 COST_TOLERANCE = 1.1
 VALUE_TOLERANCE = 0.3
 # FZooS ends in the noise of its queries, where its error fluctuates tenfold, and rounding decides the last value.
-NOISE_FLOORS = {"black-box": 0.002}
+# SDP rates, and so some events, depend on the processor. Methods that miss the target there fluctuate twofold.
+NOISE_FLOORS = {"black-box": 0.002, "barbell-sdp": 0.0004}
 MINE = """
 from dataclasses import dataclass
 from fedsim.algorithms.extra import NIDS
