@@ -2,7 +2,8 @@
 
 A fixed point of `x = prox_{s r}(x - t g)` only minimises `f + r` if s = t. Optimisers change the step t along a
 constant gradient g: to `eta / (1 - momentum)` with momentum, and to a separate number for each coordinate with Adam.
-The prox gets the same step if that is possible. Otherwise it keeps `eta`, and the run has a note.
+The prox gets the same step if that is possible. Otherwise it keeps `eta`, and the run has a note. With
+`by_column`, this is an error.
 
 `is_common` says whether all nodes step along an estimate of the mean gradient. With their own gradients, Adam gives
 each node another metric, and no step of the prox restores the objective.
@@ -17,6 +18,7 @@ import torch
 from fedsim.algorithms.optimisers import SGD, Adam, Moments, Muon
 from fedsim.api.algorithm import Oracle
 from fedsim.api.problem import Problem
+from fedsim.errors import InputError
 
 
 def prox_after(
@@ -34,10 +36,16 @@ def prox_after(
 
 
 def notes_on_prox(optimiser: SGD | Adam | Muon, eta: float, problem: Problem, *, is_common: bool) -> tuple[str, ...]:
-    """Return a note if the prox cannot follow the optimiser. `eta` is the largest step size of the run."""
+    """Return a note if the prox cannot follow the optimiser. `eta` is the largest step size of the run.
+
+    Raises:
+        InputError: it cannot, and the term is `by_column`.
+    """
     obstacle = problem.has_composite and _obstacle(optimiser, eta, is_common)
     if not obstacle:
         return ()
+    if getattr(problem, "_needs_exact_prox", False):
+        raise InputError(f"algorithm.optimiser: the run would miss the minimiser with by_column, since {obstacle}")
     return (f"algorithm.optimiser: the run's minimiser differs from that of the composite objective, since {obstacle}",)
 
 

@@ -50,7 +50,7 @@ class Term(ABC):
         """Return the prox of every row, `[rows, dim]`."""
 
 
-def soft(v: torch.Tensor, threshold: float) -> torch.Tensor:
+def soft(v: torch.Tensor, threshold: float | torch.Tensor) -> torch.Tensor:
     """Return `sign(v) max(|v| - threshold, 0)`. Zeros are +0.0, and nan stays nan."""
     # A comparison and `torch.where` would take much longer than this arithmetic.
     magnitudes = torch.relu(v.abs() - threshold)
@@ -111,7 +111,7 @@ class ElasticNet(Term):
         return soft(v, step * self.l1) / (1.0 + step * self.l2)
 
 
-def _shorten_rows(rows: torch.Tensor, norms: torch.Tensor, by: float) -> torch.Tensor:
+def shorten_rows(rows: torch.Tensor, norms: torch.Tensor, by: float | torch.Tensor) -> torch.Tensor:
     """Scale each row so that its norm falls from `norms [rows]` to `norms - by`. Rows with `norms <= by` become 0."""
     vanishes = norms <= by  # This is false for nan, which must not be hidden.
     safe_norms = torch.where(vanishes, torch.ones_like(norms), norms)  # avoids a division by 0
@@ -149,7 +149,8 @@ def _equal_groups(x: torch.Tensor, first_column: int, count: int, size: int) -> 
 class GroupLasso(Term):
     """Group lasso, `weight sum_g sqrt(size) ||x_g||_2`, for groups g of `size` consecutive coordinates.
 
-    The last group may be smaller.
+    The last group may be smaller. A softmax model is stored class by class, so a group has neighbouring features of one
+    class. To select a column for all classes, use `by_column`.
 
     Attributes:
         weight: weight of the term.
@@ -173,7 +174,7 @@ class GroupLasso(Term):
         for groups in self._groups(v):
             # `groups.values` is `[rows * groups, size]`, with one group in each row.
             threshold = step * self.weight * groups.root_of_size
-            shortened = _shorten_rows(groups.values, groups.norms.flatten(), by=threshold)
+            shortened = shorten_rows(groups.values, groups.norms.flatten(), by=threshold)
             shape_in_v = out[:, groups.columns].shape  # `[rows, groups * size]`
             out[:, groups.columns] = shortened.reshape(shape_in_v)
         return out
@@ -272,6 +273,8 @@ class SCAD(Term):
 class Box(Term):
     """Box constraints `low <= x <= high` in every coordinate.
 
+    The bounds apply to the model of the scaled data. `by_column` has bounds in raw units.
+
     Attributes:
         low: lower bound of every coordinate, or `-.inf` for none.
         high: upper bound of every coordinate, or `.inf` for none.
@@ -288,10 +291,7 @@ class Box(Term):
 
     def value(self, x: torch.Tensor) -> torch.Tensor:
         """Return 0 inside (to rounding), infinity outside."""
-        low = self.low - rounding(x) * abs(self.low)
-        high = self.high + rounding(x) * abs(self.high)
-        is_inside = ((x >= low) & (x <= high)).all(dim=1)
-        return _indicator(is_inside, x)
+        return indicator_of_box(x, self.low, self.high)
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Clip v to the box, for any step."""
@@ -305,8 +305,8 @@ class NonNegative(Term):
     kind: ClassVar[str] = "non_negative"
 
     def value(self, x: torch.Tensor) -> torch.Tensor:
-        """Return 0 inside, infinity outside."""
-        return _indicator((x >= 0.0).all(dim=1), x)
+        """Return 0 inside (to rounding), infinity outside."""
+        return indicator_of_box(x, 0.0, torch.inf)
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Return `max(v, 0)`."""
@@ -400,6 +400,15 @@ def rounding(x: torch.Tensor) -> float:
     With this tolerance, the mean of points on the boundary of a constraint is feasible.
     """
     return 64 * torch.finfo(x.dtype).eps
+
+
+def indicator_of_box(x: torch.Tensor, low: float | torch.Tensor, high: float | torch.Tensor) -> torch.Tensor:
+    """Return 0 for the rows of x that are within the bounds up to rounding, and infinity for the others."""
+    # The error of a mean follows the size of the model, and not that of a bound, which may be 0. The size counts as at
+    # least 1, since a model that has returned to 0 consists only of the errors of earlier rounds.
+    size = x.abs().amax(dim=1, keepdim=True).clamp(min=1.0).nan_to_num(posinf=1.0)
+    slack = rounding(x) * size
+    return _indicator(((x >= low - slack) & (x <= high + slack)).all(dim=1), x)
 
 
 def _indicator(inside: torch.Tensor, x: torch.Tensor) -> torch.Tensor:

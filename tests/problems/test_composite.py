@@ -31,7 +31,8 @@ WHOLE = {"group_lasso": {"weight": 0.5, "size": 2}, "ball": {"radius": 0.8}}
 
 def test_every_term_has_a_case():
     """The tests of this file then check that its prox is the minimiser."""
-    assert_covered("composite", SCALAR | WHOLE, "SCALAR or WHOLE in tests/problems/test_composite.py")
+    place = "SCALAR or WHOLE in tests/problems/test_composite.py"
+    assert_covered("composite", SCALAR | WHOLE, place, elsewhere={"problems/test_by_column.py": "by_column"})
 
 
 def term(kind):
@@ -176,6 +177,17 @@ def test_means_on_the_edge_of_a_constraint_are_feasible(dtype):
     ball = term("ball")
     assert (ball.value(ball.prox(v, 1.0)) == 0).all()
     assert ball.value(1.01 * ball.prox(v, 1.0)).isinf().all()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize("section", [{"kind": "non_negative"}, {"kind": "box", "low": 0.0, "high": 1e9}])
+def test_the_tolerance_at_the_bound_0_follows_the_size_of_each_model(section, dtype):
+    """Rounding errors are feasible, also in a model of zeros. Larger violations and overflows are not."""
+    eps = torch.finfo(dtype).eps
+    feasible = [[0.5, -1e-23], [0.0, -1e-23], [1e6, -1e6 * eps]]
+    infeasible = [[0.5, -1e3 * eps], [1e6, -1e9 * eps], [1.0, -np.inf], [np.inf, -1.0], [1.0, np.nan]]
+    values = build(section).value(torch.tensor(feasible + infeasible, dtype=dtype))
+    assert values.tolist() == [0.0] * 3 + [np.inf] * 5
 
 
 GIVEN = {
