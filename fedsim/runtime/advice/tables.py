@@ -19,6 +19,7 @@ from fedsim.data.readers.categories import DROP
 from fedsim.data.records import as_stored
 from fedsim.engine.sums import total_in_order
 from fedsim.problems.build import OnArrays, client_names
+from fedsim.problems.by_column import ByColumn
 from fedsim.problems.held_out import records_of
 from fedsim.problems.parameters import (
     LeastSquaresParameters,
@@ -39,6 +40,7 @@ NORMALISE = "problem.data.normalise"
 BIAS = "problem.data.bias"
 TARGET = "problem.data.target"
 PENALISE_BIAS = "problem.penalise_bias"
+PARAMETERS = "problem.composite.parameters"
 # The largest second derivative of a record's loss in the outputs of a linear model.
 CURVATURES: dict[type, float] = {
     LeastSquaresParameters: 2.0,
@@ -51,6 +53,8 @@ CURVATURES: dict[type, float] = {
 HARMFUL_RATIO = 30
 NOTICEABLE_RATIO = 3
 TOLERATED_EXCESS = 0.05  # relative increase of the squared error by a wrong intercept
+TOLERATED_SHIFT = 0.1  # relative change of a class's mean probability by a term on the intercept
+INTERCEPT_STEPS = 200
 MOST_FEATURES = 300  # The second moments of wider tables would delay the start.
 RECORDS_AT_ONCE = 4096
 NO_INPUTS = "dates and identifiers of records are no useful inputs"
@@ -145,8 +149,10 @@ class Table:
         data, source = self.data, self.options.data
         # Without test records, a known data set serves to compare optimisers, and its model does not matter.
         is_for_prediction = isinstance(source, FileSource | Arrays) or data.common_sets or len(data.own_tests)
-        if not has_failed and (not is_for_prediction or data.features.shape[1] > MOST_FEATURES):
+        if not has_failed and not is_for_prediction:
             return []
+        if not has_failed and data.features.shape[1] > MOST_FEATURES:
+            return self._of_term_on_classes()
         return [*self._of_features(has_failed, minds_scale), *self._of_targets(has_failed)]
 
     def _of_targets(self, has_failed: bool) -> list[Finding]:
@@ -172,7 +178,7 @@ class Table:
                 cause += ", and the model has no intercept" if may_add_intercept else ""
                 return [Finding(cause, {NORMALISE: "columns", **self.free_intercept()})]
         if not self.curvature or data.features.shape[1] > MOST_FEATURES:
-            return []
+            return self._of_term_on_classes()
 
         if may_add_intercept and self._is_harmful(self._error(with_intercept=False) - self._error()):
             return [Finding("the model has no intercept, which these labels need", self.free_intercept())]
@@ -182,7 +188,21 @@ class Table:
             return [Finding("the penalty on the intercept makes a rare class too likely", overrides)]
         if self._is_harmful(self._shrinkage() ** 2):
             return [Finding("the penalty pulls the intercept far from the mean of the labels", overrides)]
-        return []
+        return self._of_term_on_classes()
+
+    def _of_term_on_classes(self) -> list[Finding]:
+        """Return a finding if the composite term moves the intercept of a classifier. It needs no second moments."""
+        if not (self.data.classes and self.options.data.bias and self._has_term_on_intercept()):
+            return []
+        if not comes_with_fedsim(self.options.composite) or self.once("shift", self._shift) <= TOLERATED_SHIFT:
+            return []
+        cause = "the composite term includes the intercept, and so pulls the predictions from the shares of the classes"
+        return [Finding(cause, self.free_intercept())]
+
+    def _has_term_on_intercept(self) -> bool:
+        if not (self.curvature and self._prepared.problem.has_composite):
+            return False
+        return self.options.composite.parameters is None and not isinstance(self.options.composite, ByColumn)
 
     def identifiers(self) -> list[Finding]:
         """Return a finding for text columns in which most records have their own value."""
@@ -205,21 +225,53 @@ class Table:
         is_penalised = getattr(options, "l2", 0) and self.leaves_open("penalise_bias")
         if is_penalised and (self.data.task == "regression" or self._distorts_rare_class()):
             overrides[PENALISE_BIAS] = False
-        if self._prepared.problem.has_composite and options.composite.parameters is None:
-            overrides["problem.composite.parameters"] = ["*weight"]
+        if self._has_term_on_intercept():
+            overrides[PARAMETERS] = ["*weight"]
         return overrides
 
     def _distorts_rare_class(self) -> bool:
         """Return whether a penalised intercept would raise the mean probability of a rare class by over a quarter."""
-        data = self.data
         if self._prepared.setting.privacy is not None:
             return False
-        own = partial(np.bincount, data.labels, minlength=len(data.classes))
-        counts = self.once("classes", lambda: self._combined(own().astype(float)))
-        shares = counts[counts > 0] / counts.sum()
+        shares = self._shares[self._shares > 0]
         odds = shares.max() / shares.min()
         # At the optimum, the mean probability differs from the share by l2 times the intercept, about the log-odds.
         return odds > NOTICEABLE_RATIO and self.options.l2 * np.log(odds) > shares.min() / 4
+
+    @property
+    def _shares(self) -> NDArray[np.float64]:
+        """The share of each class in the training records."""
+        own = partial(np.bincount, self.data.labels, minlength=len(self.data.classes))
+        counts = self.once("classes", lambda: self._combined(own().astype(float)))
+        return counts / counts.sum()
+
+    def _shift(self) -> float:
+        """Return the largest relative change of a class's probability that the term causes in a model of intercepts.
+
+        Proximal gradient steps start from the minimiser without the term. A single prox would not do, since a softmax
+        model can evade a constraint by adding a number to all its intercepts.
+        """
+        problem = self._prepared.problem
+        shares = torch.from_numpy(self._shares)
+        d = self.data.features.shape[1]
+        model = torch.zeros((problem.dim // d, d), dtype=torch.float64)
+        logarithms = shares.clamp(min=1e-12).log()
+        if isinstance(self.options, MultinomialParameters):
+            targets = shares
+            model[:, -1] = logarithms - logarithms.mean()
+            link = partial(torch.softmax, dim=0)
+        else:
+            targets = shares[1:]
+            model[:, -1] = logarithms[1] - logarithms[0]
+            link = torch.sigmoid
+
+        step = 1 / (CURVATURES[type(self.options)] + 2 * problem.weak_convexity)
+        for _ in range(INTERCEPT_STEPS):
+            model[:, -1] -= step * (link(model[:, -1]) - targets)
+            model = problem.prox(model.reshape(1, -1), step).reshape(model.shape)
+        # With two classes, both change by the same amount.
+        changes = (link(model[:, -1]) - targets).abs() / shares
+        return float(changes[shares > 0].max())
 
     def validation(self) -> dict[str, Any]:
         """Return the overrides that tune a network on validation records, since it can memorise the others."""
