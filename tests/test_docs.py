@@ -30,6 +30,7 @@ WRITTEN = [
         "glossary",
         "limits",
         "network",
+        "penalties",
         "predictions",
         "privacy",
         "scenarios",
