@@ -127,10 +127,15 @@ def _fill_seeds(seed, purpose_id, nodes, steps, out):  # pragma: no cover - comp
 
 
 class Streams:
-    """All random numbers of a run with this seed (an integer in 0 .. 2^64 - 1)."""
+    """All random numbers of a run with this seed (an integer in 0 .. 2^64 - 1).
+
+    Attributes:
+        shuffles: the permutations of the nodes' current epochs, which all oracles of the run share. See `sampling.py`.
+    """
 
     def __init__(self, seed: int) -> None:
         self.seed = np.uint64(seed)
+        self.shuffles = np.zeros(0, np.int64)
 
     def seeds(self, what: str, nodes: NDArray[np.int64], steps: NDArray[np.int64]) -> NDArray[np.uint64]:
         """Return a seed for every row at its step, for generators of other libraries: uint64 `[rows]`."""

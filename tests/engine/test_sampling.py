@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 from fedsim.api.algorithm import Sampling
-from fedsim.engine.sampling import KINDS, check, draw, draw_batch, width
+from fedsim.engine.sampling import KINDS, check, draw, draw_batch, draw_in_run, shuffle_memory, width
+from fedsim.engine.streams import Streams
 from fedsim.errors import InputError
 
 SEED = np.uint64(11)
@@ -30,7 +31,8 @@ def test_a_node_draws_alone_what_it_draws_among_others(sampling):
     for row, node in enumerate(NODES):
         alone = draw(sampling, SEED, NODES[row : row + 1], 6, RECORDS)
         indices, weights = np.zeros(width(sampling, RECORDS), np.int64), np.zeros(width(sampling, RECORDS))
-        used = draw_batch(SEED, node, 6, RECORDS[node], KINDS[sampling.kind], sampling.size, indices, weights)
+        kind, shuffles = KINDS[sampling.kind], shuffle_memory(sampling, RECORDS)
+        used = draw_batch(SEED, node, 6, RECORDS[node], kind, sampling.size, shuffles, indices, weights)
         assert np.array_equal(alone.indices[0], together.indices[row])
         assert np.array_equal(alone.weights[0], together.weights[row])
         assert np.array_equal(indices, together.indices[row])
@@ -118,3 +120,28 @@ def test_possible_batches_pass():
     check(None, owned(records=np.zeros(3, np.int64)))
     check(Sampling(100), owned())
     check(Sampling(4, "full_batches"), owned(trains_on_one=False))
+
+
+@pytest.mark.parametrize("kind", ["epoch", "full_batches"])
+def test_kept_permutations_give_the_batches_of_a_new_shuffle(kind):
+    """In any order of steps, nodes and sizes, a run's batches equal those without memory, as after a checkpoint."""
+    streams, rng = Streams(int(SEED)), np.random.default_rng(0)
+    records = np.array([23, 1, 40, 9])
+    for _ in range(200):
+        sampling = Sampling(int(rng.choice([3, 3, 3, 10])), kind)
+        nodes, steps = rng.integers(4, size=3), rng.integers(20, size=3)
+        kept = draw_in_run(sampling, streams, nodes, steps, records)
+        new = [draw(sampling, SEED, nodes[[row]], steps[[row]], records) for row in range(3)]
+        assert np.array_equal(kept.indices, np.concatenate([batch.indices for batch in new]))
+        assert np.array_equal(kept.weights, np.concatenate([batch.weights for batch in new]))
+
+
+def test_a_batch_continues_the_shuffle_of_its_epoch():
+    """The next batch changes at most two entries for each of its records, and the count of the final ones."""
+    streams, sampling = Streams(int(SEED)), Sampling(4, "epoch")
+    nodes, records = np.array([0]), np.array([1000])
+    draw_in_run(sampling, streams, nodes, np.array([100]), records)
+    streams.shuffles[-1000:] += 1000  # A new shuffle would remove this mark.
+    before = streams.shuffles.copy()
+    assert (draw_in_run(sampling, streams, nodes, np.array([101]), records).indices >= 1000).all()
+    assert np.count_nonzero(streams.shuffles != before) <= 2 * 4 + 1

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from fedsim.api.problem import CompiledObjective, Minibatch, has_user_code, smooth_part
 from fedsim.columns import Counts
 from fedsim.engine.oracle import BlockOracle
-from fedsim.engine.sampling import draw
+from fedsim.engine.sampling import draw_in_run
 from fedsim.engine.streams import Streams
 from fedsim.system.generators import seeded
 from fedsim.system.moment import Moment
@@ -143,7 +143,7 @@ class RowGradients:
     def _batch(self, rows: Ints, n_earlier_gradients: Ints) -> Minibatch | None:
         if self._sampling is None:
             return None
-        return draw(self._sampling, self._streams.seed, self._nodes[rows], n_earlier_gradients, self._problem.records)
+        return draw_in_run(self._sampling, self._streams, self._nodes[rows], n_earlier_gradients, self._problem.records)
 
     def _write_compiled_gradient(self, row: int, x: NDArray, batch: Minibatch | None, place: int, out: NDArray) -> None:
         """Write the compiled gradient of one node at the point `x [dim]` to `out [dim]`.

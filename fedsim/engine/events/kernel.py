@@ -32,7 +32,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.pointers import address_of, function_at
 from fedsim.engine.events.flow import CompiledFlow, add_scaled, lean, write_flow
-from fedsim.engine.sampling import KINDS, draw_batch, width
+from fedsim.engine.sampling import KINDS, draw_batch, shuffle_memory, width
 from fedsim.parallel.machine import COMPILATION
 from fedsim.system.kernels import njit, one_at_a_time
 
@@ -58,7 +58,7 @@ _ints = types.Array(types.int64, 1, "C")
 GRADIENT = types.FunctionType(types.void(types.int64, _reals, _ints, _reals, _reals, _ints, _reals, _reals))
 """Signature of a compiled gradient; see `fedsim.api.problem.CompiledObjective`."""
 _integer = types.int64
-_DRAW = _integer(types.uint64, _integer, _integer, _integer, _integer, _integer, _ints, _reals)
+_DRAW = _integer(types.uint64, _integer, _integer, _integer, _integer, _integer, _ints, _ints, _reals)
 _draw_at = function_at(_DRAW)
 
 
@@ -115,6 +115,7 @@ class Data(NamedTuple):
     draw_address: int
     sampling_kind: int
     batch_size: int
+    shuffles: Ints
     indices: Ints
     weights: Reals
 
@@ -249,6 +250,7 @@ def data(objective: CompiledObjective, records: Ints, nodes: Ints, sampling: Sam
         draw_address=draw_address,
         sampling_kind=sampling_kind,
         batch_size=batch_size,
+        shuffles=shuffle_memory(sampling, records),
         indices=np.zeros(max_batch_length, np.int64),
         weights=np.zeros(max_batch_length),
     )
@@ -927,7 +929,15 @@ def _sample_records(data, node, draw_index):  # pragma: no cover - compiled
         return 0, data.records[node]
     # Call the sampler at that address. It fills both arrays, and gives unused entries the weight 0.
     n_sampled = _draw_at(data.draw_address)(
-        data.seed, node, draw_index, data.records[node], data.sampling_kind, data.batch_size, data.indices, data.weights
+        data.seed,
+        node,
+        draw_index,
+        data.records[node],
+        data.sampling_kind,
+        data.batch_size,
+        data.shuffles,
+        data.indices,
+        data.weights,
     )
     # A Poisson minibatch can be empty, but 0 entries would mean all records. So it gets one entry of weight 0.
     return max(n_sampled, 1), n_sampled

@@ -29,7 +29,7 @@ from fedsim.engine.network.answers import LocalNetwork, same_size
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.rounds.coroutines import drive_one
 from fedsim.engine.rounds.per_cell import PerCell, is_built_in, merged
-from fedsim.engine.sampling import draw
+from fedsim.engine.sampling import draw_in_run
 from fedsim.engine.streams import START, RoundDraws, Streams
 from fedsim.parallel.machine import free_cores
 from fedsim.system.memory import memory
@@ -290,7 +290,7 @@ class _StackedOracle(BlockOracle):
         rows_of_first_cell = slice(None, None, n_cells)
         nodes = self.nodes[rows_of_first_cell].copy()
         batch_counters = self.next_draws()  # one for each row
-        batch = draw(sampling, self.streams.seed, nodes, batch_counters[rows_of_first_cell], self.problem.records)
+        batch = draw_in_run(sampling, self.streams, nodes, batch_counters[rows_of_first_cell], self.problem.records)
         return Minibatch(batch.indices.repeat(n_cells, axis=0), batch.weights.repeat(n_cells, axis=0), batch_counters)
 
 
