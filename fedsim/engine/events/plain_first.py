@@ -19,6 +19,8 @@ from fedsim.system.kernels import is_saved
 
 SWITCH_AFTER_SECONDS = 3.0
 """Seconds of simple code after which a run switches, because it will probably take much longer."""
+MOST_PLAIN_EVENTS = 50_000
+"""Simple code takes over 60 microseconds for an event. So a run with more events would switch anyway."""
 COMPILE_SECONDS = 10.0
 """About the time to compile the kernel. Once all runs together have spent it in simple code, the next run compiles."""
 SECONDS_PER_BYTE = 0.01
@@ -89,15 +91,18 @@ class PlainFirst:
             self._compiled = self._make_compiled()
 
 
-def plain_first(kernel: Any, plain: Callable[[], Play], compiled: Callable[[], Play]) -> Play:
+def plain_first(kernel: Any, plain: Callable[[], Play], compiled: Callable[[], Play], n_events: float = 0.0) -> Play:
     """Return a function that runs batches of events. It starts in plain Python if compiling may not be worth the wait.
 
     Args:
         kernel: the numba function that would have to be compiled.
         plain: creates the version in plain Python.
         compiled: creates the version that calls `kernel`.
+        n_events: the expected number of events in the run.
     """
     if kernel.stats.cache_path is None:  # There is no cache that a later run could use.
+        return compiled()
+    if n_events > MOST_PLAIN_EVENTS:
         return compiled()
     code = kernel.py_func.__code__
     tally_file = Path(kernel.stats.cache_path) / f"{code.co_name}-{code.co_firstlineno}.wanted"

@@ -83,6 +83,7 @@ class Events(Runner):
         slowdown: the factor by which the flow of a table and the `rates` are slower than stated.
         schedule_follows_time: whether the time selects the step size of a table, instead of a node's gradients.
         noise: the standard deviation of the noise on each received number.
+        horizon: the time at which the run is planned to end, if it is known. It only decides when to compile.
 
     Attributes:
         reached_limit: the count whose bound ended the run. No further events are run.
@@ -109,6 +110,7 @@ class Events(Runner):
         slowdown: float = 1.0,
         schedule_follows_time: bool = False,
         noise: float = 0.0,
+        horizon: float = 0.0,
     ) -> None:
         self.counts = Counts()
         self.limits = Limits(stop or {}, layout)
@@ -120,6 +122,7 @@ class Events(Runner):
         self._sampling = sampling
         self._output = output
         self._noise = noise
+        self._horizon = horizon
         self._node_rates = node_rates
         self._schedule_follows_time = schedule_follows_time
         self._rates = np.asarray(rates, dtype=np.float64) / slowdown
@@ -277,7 +280,9 @@ class Events(Runner):
             return partial(plain.play, *self._plain_arguments())
 
         if self.player == "kernel" and self._may_start_uncompiled:
-            return plain_first(PASS_WITH_GRADIENT, plain=plain_player, compiled=lambda: self._waves().play)
+            gradient_rate = self._layout.n if self._node_rates is None else self._node_rates.sum()
+            n_events = self._horizon * (gradient_rate + self._rates.sum())
+            return plain_first(PASS_WITH_GRADIENT, plain_player, lambda: self._waves().play, n_events)
         return plain_player() if self.player == "plain" else self._waves().play
 
     def _plain_arguments(self) -> tuple[plain.Rules, RowGradients, kernel.State]:
