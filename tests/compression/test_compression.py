@@ -1,7 +1,7 @@
 """Compressors: exact codecs, declared constants, purity, true bytes."""
 
 import math
-from functools import cache, partial
+from functools import partial
 
 import numpy as np
 import pytest
@@ -17,7 +17,7 @@ import fedsim
 from fedsim.api.requests import Mix
 from fedsim.columns import Counts
 from fedsim.components import factory
-from fedsim.compression import compressors
+from fedsim.compression import packets
 from fedsim.engine.feature_calls import FeatureCalls
 from fedsim.engine.features.packet_costs import CompressionStats
 from fedsim.engine.network.answers import LocalNetwork
@@ -125,10 +125,8 @@ def test_rows_do_not_see_each_other(how):
 
 
 @pytest.mark.parametrize("how", ALL.values(), ids=ALL)
-def test_declared_constants_hold(how, monkeypatch):
+def test_declared_constants_hold(how):
     """Contraction and variance bounds hold over Gaussian, sparse and constant vectors; unbiased means are unbiased."""
-    # The random places depend only on the seeds, which are the same for the four vectors.
-    monkeypatch.setattr(compressors, "drawn_places", cache(compressors.drawn_places))
     rng, many, dim = np.random.default_rng(1), 4000, 24
     sparse = rng.standard_normal(dim) * (rng.random(dim) < 0.2)
     for v in (rng.standard_normal(dim), sparse, np.ones(dim), np.r_[100.0, np.zeros(dim - 1)]):
@@ -473,3 +471,15 @@ def test_any_row_is_squeezed_without_loss(dtype):
         body = squeezed(row)
         assert raw(unsqueezed(body, row[None])) == raw(row)
         assert len(body) <= min(n_bytes + 60, row.nbytes) or dtype == torch.int64
+
+
+@pytest.mark.parametrize("most_drawn", [1, 70, 1000])
+def test_random_places_are_those_of_a_new_generator_for_each_row(monkeypatch, most_drawn):
+    """One generator for all rows, also in parts, selects the entries that a receiver gets from the row's seed."""
+    monkeypatch.setattr(packets, "MOST_DRAWN", most_drawn)
+    seeds = [5, 2**53 - 1, 0, 5, 77]
+    expected = []
+    for seed in seeds:
+        numbers = np.random.Generator(np.random.Philox(key=seed)).random(30)
+        expected.append(sorted([*numbers[:23].argsort()[:4], *(23 + numbers[23:].argsort()[:2])]))
+    assert packets.drawn_places(seeds, ((23, 4), (7, 2))).tolist() == expected
