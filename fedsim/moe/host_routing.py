@@ -1,9 +1,9 @@
-"""Routing of one host's tokens in one layer under a balancing rule."""
+"""Routing of the hosts' tokens under a balancing rule."""
 
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,6 +19,77 @@ if TYPE_CHECKING:
 # Sums over a host's tokens, in this order: selected scores, the same with biases, benefits of switching, the host's
 # part of sum eps (A - L)^2, scores after dropping, dropped slots, gates, regret, auxiliary loss.
 SUM_NAMES = ("score", "biased", "benefit", "penalty", "kept", "dropped", "gate", "regret", "aux")
+_ONLY_SELECT = ("none", "sign", "prop", "tanh", "mult")  # These rules need nothing but loads and totals.
+
+
+class Routed(NamedTuple):
+    """The results of some hosts in all layers.
+
+    Attributes:
+        loads: selections of each host's tokens, int64 `[hosts, layers, E]`.
+        proposals: see `HostRouting.proposal`, `[hosts, layers, E]`.
+        sums: totals `[hosts, SUM_NAMES, layers]`. Those that do not apply to the rule are 0.
+    """
+
+    loads: NDArray[np.int64]
+    proposals: NDArray[np.float64]
+    sums: NDArray[np.float64]
+
+
+def by_name(sums: NDArray[np.float64]) -> dict[str, NDArray[np.float64]]:
+    """Return a view `[hosts, layers]` of each of the `sums [hosts, SUM_NAMES, layers]`."""
+    return dict(zip(SUM_NAMES, sums.swapaxes(0, 1), strict=True))
+
+
+def route(
+    rule: Balancing,
+    problem: RouterScores,
+    batch: Batch,
+    hosts: NDArray[np.int64],
+    bias: NDArray[np.float64],
+    best_bias: NDArray[np.float64] | None,
+) -> Routed:
+    """Route the tokens of these hosts with their `bias [hosts, layers, E]`.
+
+    The regret is the dual value at these biases, minus that at `best_bias [layers, E]`, unless this is None.
+    """
+    proposals = np.zeros_like(bias)
+    sums = np.zeros((len(hosts), len(SUM_NAMES), problem.layers))
+    total = by_name(sums)
+    n_tokens = problem.records[hosts, None]
+    if rule.bias_rule in _ONLY_SELECT and rule.capacity_factor is None:
+        loads, score, biased = problem.select_on_hosts(batch, hosts, bias, multiply=rule.bias_rule == "mult")
+        total["score"][:] = total["kept"][:] = score
+        total["biased"][:] = biased
+        total["gate"][:] = _gate_sum(problem, n_tokens, score)
+    else:
+        loads = np.zeros(bias.shape, np.int64)
+        for row, layer in np.ndindex(len(hosts), problem.layers):
+            routing = HostRouting(rule, problem, batch, int(hosts[row]), layer, bias[row, layer])
+            loads[row, layer] = routing.selected.loads
+            proposals[row, layer] = routing.proposal()
+            for name, value in routing.sums().items():
+                total[name][row, layer] = value
+
+    if best_bias is not None:
+        _, _, best_biased = problem.select_on_hosts(batch, hosts, np.tile(best_bias, (len(hosts), 1, 1)))
+        # A dual value is the sum of the biased scores, minus the target load times the sum of the biases.
+        target_load = n_tokens * problem.top_k / problem.experts
+        at_best_bias = best_biased - target_load * best_bias.sum(axis=1)
+        total["regret"][:] = total["biased"] - target_load * bias.sum(axis=2) - at_best_bias
+    return Routed(loads, proposals, sums)
+
+
+def _gate_sum(problem: RouterScores, n_routed_tokens: Any, score: Any) -> Any:
+    """Return the sum of all gates. A gate is the weight with which a token uses the output of an expert.
+
+    It is `route_scale` times the token's score for that expert. With `route_norm`, a token's selected scores are first
+    divided by their sum. A single score is never divided, because that would always give 1.
+    """
+    are_scores_normalised = problem.p.route_norm and problem.top_k > 1
+    if are_scores_normalised:  # They add up to 1 for each token that has an expert.
+        return problem.p.route_scale * n_routed_tokens
+    return problem.p.route_scale * score
 
 
 class HostRouting:
@@ -31,10 +102,9 @@ class HostRouting:
 
         `node` is the number of the host.
         """
-        token_indices = batch.hosts[node]
+        token_indices = problem.tokens_of(batch, node)
         self.rule = rule
         self.problem = problem
-        self.layer = layer
         self.bias = bias
         self.scores = batch.scores[layer][token_indices]
         if batch.logits is None:
@@ -120,7 +190,7 @@ class HostRouting:
             return _aux_loss_gradient(scores, self.logits, self.bias, self.selected.loads, problem)
         return np.zeros(problem.experts)
 
-    def sums(self, best_bias: NDArray[np.float64] | None) -> dict[str, float]:
+    def sums(self) -> dict[str, float]:
         """Return totals over this host's tokens, by name. Totals that do not apply to the rule are left out.
 
         - score, biased: the selected scores, without and with the biases.
@@ -128,10 +198,10 @@ class HostRouting:
         - dropped: the number of selections that are dropped because they exceed their expert's capacity.
         - kept: the score of the selections that are not dropped.
         - aux: the auxiliary loss.
-        - regret: the dual value at the current bias, minus that at `best_bias [layers, E]`, unless this is None.
         """
         selected = self.selected
-        sums = {"score": selected.score, "biased": selected.biased_score, "gate": self._gate_sum()}
+        sums = {"score": selected.score, "biased": selected.biased_score}
+        sums["gate"] = _gate_sum(self.problem, self._n_routed_tokens, selected.score)
         if self.rule.capacity_factor is None:
             sums["kept"] = selected.score
         else:
@@ -139,21 +209,7 @@ class HostRouting:
         if self.rule.bias_rule == "aux_loss":
             mean_loss, _ = rules.aux_loss(self._scores_of_biased_logits(), selected.loads, self.problem.top_k)
             sums["aux"] = mean_loss * len(self.scores)
-        if best_bias is not None:
-            sums["regret"] = self._regret(best_bias[self.layer])
         return sums
-
-    def _gate_sum(self) -> float:
-        """Return the sum of all gates. A gate is the weight with which a token uses the output of an expert.
-
-        It is `route_scale` times the token's score for that expert. With `route_norm`, a token's selected scores are
-        first divided by their sum. A single score is never divided, because that would always give 1.
-        """
-        options = self.problem.p
-        are_scores_normalised = options.route_norm and self.problem.top_k > 1
-        if are_scores_normalised:  # They add up to 1 for each token that has an expert.
-            return options.route_scale * self._n_routed_tokens
-        return options.route_scale * self.selected.score
 
     def _dropped_count_and_kept_score(self, capacity_factor: float) -> tuple[float, float]:
         """Return how many selected (token, expert) pairs exceed their expert's capacity, and the others' score."""
@@ -163,17 +219,6 @@ class HostRouting:
         is_kept = kept(chosen_experts, self.scores, capacity, self.rule.drop_policy)
         chosen_scores = np.take_along_axis(self.scores, chosen_experts, axis=1)
         return float((~is_kept).sum()), float((chosen_scores * is_kept).sum())
-
-    def _regret(self, best_bias: NDArray[np.float64]) -> float:
-        """Return the dual value of this host's tokens at the current bias, minus that at the best fixed bias."""
-        at_current_bias = self._dual_value(self.selected, self.bias)
-        at_best_bias = self._dual_value(self.problem.select(self.scores, best_bias), best_bias)
-        return at_current_bias - at_best_bias
-
-    def _dual_value(self, selection: Selected, bias: NDArray[np.float64]) -> float:
-        """Return the sum of a selection's biased scores, minus the target load times the sum of the biases."""
-        target_load = len(self.scores) * self.problem.top_k / self.problem.experts
-        return selection.biased_score - target_load * bias.sum()
 
 
 def _aux_loss_gradient(

@@ -16,7 +16,7 @@ from fedsim.data.holding import holding_of
 from fedsim.errors import InputError
 from fedsim.moe import rules, theory
 from fedsim.moe.gossip import gossiped, require_graph, sums_loads
-from fedsim.moe.host_routing import SUM_NAMES, HostRouting
+from fedsim.moe.host_routing import by_name, route
 from fedsim.moe.replay_metrics import View, metrics_of_all_biases
 from fedsim.moe.router_scores import Batch, RouterScores
 from fedsim.moe.rules import Balancing
@@ -170,20 +170,8 @@ class RouterReplay(Balancing, SyncAlgorithm):
     ) -> ReplayState:
         """Route the tokens of each local host, and return the state that follows `last` (None for the first batch)."""
         problem: RouterScores = self._problem
-        own_loads = torch.zeros_like(bias, dtype=torch.int64)
-        proposal = torch.zeros_like(bias)
-        totals = bias.new_zeros(len(bias), len(SUM_NAMES), problem.layers)  # 0 for the sums that do not apply
-        for row, layer in np.ndindex(len(bias), problem.layers):
-            routing = HostRouting(self, problem, batch, int(f.nodes[row]), layer, bias[row, layer].numpy())
-            own_loads.numpy()[row, layer] = routing.selected.loads
-            proposal.numpy()[row, layer] = routing.proposal()
-            sums = routing.sums(self._best)
-            if last is not None:
-                # The benefit of switching is the biased score, minus that of the last experts under the new bias.
-                bias_of_last_experts = float((bias[row, layer] * last.own[row, layer]).sum())
-                last_score = float(last.sums.reshape(totals.shape)[row, SUM_NAMES.index("score"), layer])
-                sums["benefit"] = sums["biased"] - bias_of_last_experts - last_score
-            totals.numpy()[row, :, layer] = [sums.get(name, 0.0) for name in SUM_NAMES]
+        routed = route(self, problem, batch, f.nodes, bias.numpy(), self._best)
+        own_loads, proposal, totals = map(torch.from_numpy, routed)
 
         loads = own_loads.new_zeros(1, problem.layers, problem.experts)
         if self._sums_loads:
@@ -194,9 +182,13 @@ class RouterReplay(Balancing, SyncAlgorithm):
             known = newest_loads[:, None].repeat(1, self.bias_delay + 1, 1, 1)
         else:
             known = torch.cat([newest_loads[:, None], last.known[:, :-1]], dim=1)
-            totals[:, SUM_NAMES.index("penalty")] = self._penalty(last, bias)
-            regret = SUM_NAMES.index("regret")
-            totals[:, regret] += last.sums.reshape(totals.shape)[:, regret]
+            total = by_name(routed.sums)
+            last_total = by_name(last.sums.numpy().reshape(totals.shape))
+            # The benefit of switching is the biased score, minus that of the last experts under the new bias.
+            bias_of_last_experts = (bias * last.own).sum(dim=-1).numpy()
+            total["benefit"][:] = total["biased"] - bias_of_last_experts - last_total["score"]
+            total["penalty"][:] = self._penalty(last, bias).numpy()
+            total["regret"] += last_total["regret"]
 
         optimum = problem.optimum_of(batch) if self._has_optimum else 0.0
         return ReplayState(

@@ -19,7 +19,7 @@ from fedsim.api.ranges import Count, Finite, Positive
 from fedsim.data.draws import generator, generators
 from fedsim.data.node_files import has_node, hold_files, read_each
 from fedsim.errors import InputError, Unsupported
-from fedsim.moe.selection import Selected, refuse_impossible, select
+from fedsim.moe.selection import Selected, refuse_impossible, select, select_on_hosts
 from fedsim.moe.streams import MOVING_WORKLOADS, ScoreFunc, Workload, expert_names, offsets, recorded, to_scores
 from fedsim.problems.parameters import Parameters, Seed
 from fedsim.system.earlier_inputs import keeps_earlier_reading
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from fedsim.moe.theory import Curvature
 
 MAX_SAMPLED_SCORES = 2**23  # largest number of scores from which the best fixed bias is computed
+MAX_KEPT_SCORES = 2**22  # largest recording whose batches are kept for its later passes
 HELD_OUT = 2**15  # number of tokens that represent the stream's distribution in estimates
 _MIN_STEPS_OF_PERIOD = 32  # A sample with new noise covers a period with at least this many steps, if it has them.
 _MIN_TOKENS_PER_EXPERT_FOR_CURVATURE = 40
@@ -99,14 +100,14 @@ class Batch:
     Attributes:
         logits: the router's raw outputs `[layers, T, E]`, or None if only scores were recorded.
         scores: the logits after the score function, such as a sigmoid, in the same shape.
-        hosts: the token indices of each host.
+        order: the token numbers sorted by their hosts, `[T]`, or None if the tokens already have this order.
         recorded_step: its place in the recording, or None for random scores.
         optimum: largest total score, once it has been computed.
     """
 
     logits: NDArray | None
     scores: NDArray
-    hosts: list[NDArray[np.int64] | slice]
+    order: NDArray[np.int64] | None
     recorded_step: int | None = None
     optimum: float | None = None
 
@@ -140,8 +141,11 @@ class RouterScores(Problem):
         refuse_impossible(self.experts, self.top_k, self.groups, self.groups_per_token)
         if not self._holding:
             self.records = self._tokens_per_host()  # Tokens are this problem's records.
+        held_tokens = self.records * self._holding.is_held if self._holding else self.records
+        self._host_ends = np.append(0, held_tokens.cumsum())  # places in the `order` of a batch
         self._last: tuple[Any, Batch] | None = None  # (cache key, batch) of the last call of `batch`
         self._optimum_by_recorded_step: dict[int, float] = {}
+        self._recorded_batches: dict[int, Batch] = {}
 
     def _recordings_of_hosts(self) -> NDArray:
         """Return the scores of this rank's hosts as one recording, and set the numbers of all hosts' tokens."""
@@ -184,7 +188,9 @@ class RouterScores(Problem):
             raise InputError(
                 f"problem.tokens: got {self.tokens} tokens for {self.n} hosts. Use at least one for each host"
             )
-        counts = np.array([len(part) for part in self._consecutive_token_ranges()], dtype=np.int64)
+        weights = np.arange(1, self.n + 1) if self.p.shard == "ragged" else np.ones(self.n)
+        ends = np.round(np.cumsum(weights) / weights.sum() * self.tokens).astype(np.int64)
+        counts = np.diff(ends, prepend=0)
         if not counts.all():
             raise InputError(
                 f"problem.shard: {self.p.shard} leaves host {int(counts.argmin())} of {self.n} without "
@@ -264,6 +270,19 @@ class RouterScores(Problem):
     def select(self, scores: NDArray, bias: NDArray, multiply: bool = False) -> Selected:
         """Return the selection of tokens `[T, E]` under a bias `[E]`, within the group limits."""
         return select(scores, bias, self.top_k, self.groups, self.groups_per_token, multiply)
+
+    def select_on_hosts(
+        self, batch: Batch, hosts: Nodes, bias: NDArray, multiply: bool = False
+    ) -> tuple[NDArray[np.int64], NDArray[np.float64], NDArray[np.float64]]:
+        """Return the loads and both totals of `select` for these hosts' tokens, with `bias [hosts, layers, E]`."""
+        scores = batch.scores if batch.order is None else batch.scores.take(batch.order, axis=1)
+        places = self._host_ends[hosts], self._host_ends[hosts + 1]
+        return select_on_hosts(scores, *places, bias, self.top_k, self.groups, self.groups_per_token, multiply)
+
+    def tokens_of(self, batch: Batch, host: int) -> NDArray[np.int64] | slice:
+        """Return the index of a host's tokens in a batch."""
+        places = slice(self._host_ends[host], self._host_ends[host + 1])
+        return places if batch.order is None else batch.order[places]
 
     def optimum_of(self, batch: Batch) -> float:
         """Return the largest total score of a batch under balanced loads and group limits, summed over layers."""
@@ -414,11 +433,16 @@ class RouterScores(Problem):
         if self._recording is None:
             logits = self._draw_logits(step, noise_rng)
             scores = to_scores(logits, options.score_func)
-            return Batch(logits, scores, self._tokens_of_hosts(scores))
+            return Batch(logits, scores, self._order_by_hosts(scores))
         step %= self.steps
+        if step in self._recorded_batches:
+            return self._recorded_batches[step]
         logits = self._recording[step] if options.file_holds == "logits" else None
         scores = self._recording[step] if logits is None else to_scores(logits, options.score_func)
-        return Batch(logits, scores, self._tokens_of_hosts(scores), step, self._optimum_by_recorded_step.get(step))
+        batch = Batch(logits, scores, self._order_by_hosts(scores), step, self._optimum_by_recorded_step.get(step))
+        if self._recording.size <= MAX_KEPT_SCORES:
+            self._recorded_batches[step] = batch
+        return batch
 
     def _draw_logits(self, step: int, rng: np.random.Generator | None) -> NDArray[np.float64]:
         """Return random logits `[layers, T, E]`. Without a generator, every step has the same noise."""
@@ -431,34 +455,15 @@ class RouterScores(Problem):
             noise = rng.uniform(-1, 1, shape)
         return noise + offsets(self.p.workload, self.p.skew, self.experts, self.n, step, self.p.period)
 
-    def _consecutive_token_ranges(self) -> list[NDArray[np.int64]]:
-        """Return consecutive token numbers for each host. With `shard: ragged`, the sizes grow as 1, 2, ..., n."""
-        if self._holding:
-            ends = np.cumsum(self.records * self._holding.is_held)
-            return np.split(np.arange(ends[-1]), ends[:-1])
-        if self.p.shard == "ragged":
-            weights = np.arange(1, self.n + 1)
-        else:
-            weights = np.ones(self.n)
-        ends = np.round(np.cumsum(weights) / weights.sum() * self.tokens).astype(np.int64)
-        return np.split(np.arange(self.tokens), ends[:-1])
-
-    def _tokens_of_hosts(self, scores: NDArray) -> list[NDArray[np.int64] | slice]:
-        """Return the token indices of each host.
+    def _order_by_hosts(self, scores: NDArray) -> NDArray[np.int64] | None:
+        """Return the `order` of a batch.
 
         With `shard: favourite`, the tokens are first sorted by their best expert in layer 0, so that the hosts differ.
         """
-        token_ranges = self._consecutive_token_ranges()
         if self.p.shard != "favourite":
-            return [_as_slice(token_range) for token_range in token_ranges]
-        best_expert = scores[0].argmax(axis=1)
-        tokens_by_best_expert = np.argsort(best_expert, kind="stable")
+            return None
+        tokens_by_best_expert = np.argsort(scores[0].argmax(axis=1), kind="stable")
         # Each host takes a range of this list, and keeps its tokens in the order of the batch.
-        return [np.sort(tokens_by_best_expert[token_range]) for token_range in token_ranges]
-
-
-def _as_slice(consecutive: NDArray[np.int64]) -> NDArray[np.int64] | slice:
-    """Return consecutive indices as a slice, which selects without copying. An empty array stays as it is."""
-    if not len(consecutive):
-        return consecutive
-    return slice(int(consecutive[0]), int(consecutive[-1]) + 1)
+        host_of_token = np.empty_like(tokens_by_best_expert)
+        host_of_token[tokens_by_best_expert] = np.arange(self.n).repeat(self.records)
+        return np.argsort(host_of_token, kind="stable")

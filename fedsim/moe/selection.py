@@ -15,6 +15,7 @@ from fedsim.system.kernels import njit
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
+FEW_EXPERTS = 64  # Up to here, comparing all pairs can be faster than insertions, whose branches are mispredicted.
 
 
 class Selected(NamedTuple):
@@ -59,6 +60,22 @@ def select(
     else:
         total_score, total_biased = _select_from_all(contiguous_scores, bias, multiply, experts, loads)
     return Selected(experts, loads, float(total_score), float(total_biased))
+
+
+def select_on_hosts(
+    scores: NDArray, begins: Ints, ends: Ints, bias: Floats, top_k: int, groups: int, limited: int, multiply: bool
+) -> tuple[Ints, Floats, Floats]:
+    """Return the `loads [hosts, layers, E]` of `select`, and its two totals `[hosts, layers]`, for many hosts at once.
+
+    Host h has the tokens from `begins[h]` to `ends[h]` of the `scores [layers, T, E]`, and `bias[h]`, `[layers, E]`.
+    """
+    loads = np.zeros(bias.shape, np.int64)
+    totals = np.empty((2, *bias.shape[:2]))
+    # With None, numba does not compile the selection in groups.
+    limits = (groups, limited) if groups > limited else None
+    arrays = np.ascontiguousarray(scores), begins, ends, np.ascontiguousarray(bias)
+    _select_on_hosts(*arrays, top_k, limits, multiply, loads, totals)
+    return loads, totals[0], totals[1]
 
 
 def refuse_impossible(experts: int, top_k: int, groups: int = 1, limited: int = 1) -> None:
@@ -135,6 +152,25 @@ def _write_top_k(row, best_values, best_experts):  # pragma: no cover - compiled
             least = best_values[top_k - 1]
 
 
+@njit(inline="always")
+def _write_top_k_by_ranks(row, by_rank, best_values, best_experts):  # pragma: no cover - compiled
+    """Do the same as `_write_top_k` without branches. Return False instead if the row has equal values or nan."""
+    sum_of_ranks = 0
+    for expert in range(len(row)):
+        rank = 0
+        for other in range(len(row)):
+            rank += row[other] > row[expert]
+        by_rank[np.uint64(rank)] = expert
+        sum_of_ranks += rank
+    # Each pair of values adds 1 to this sum, unless neither of them is larger.
+    if 2 * sum_of_ranks != len(row) * (len(row) - 1):
+        return False
+    for slot in range(len(best_values)):
+        best_experts[slot] = by_rank[slot]
+        best_values[slot] = row[np.uint64(by_rank[slot])]
+    return True
+
+
 @njit(cache=True)
 def _select_from_all(scores, bias, multiply, experts, loads):  # pragma: no cover - compiled
     """Select each token's K best experts. Return their total score without the biases, and with them.
@@ -146,10 +182,13 @@ def _select_from_all(scores, bias, multiply, experts, loads):  # pragma: no cove
     total_biased = 0.0
     top_values = np.empty(experts.shape[1])
     biased_row = np.empty(scores.shape[1])
+    by_rank = np.empty(scores.shape[1], np.int64)
+    uses_ranks = len(by_rank) <= min(FEW_EXPERTS, 8 * len(top_values))
     for token in range(len(scores)):
         chosen = experts[token]
         _write_biased(scores, token, bias, multiply, biased_row)
-        _write_top_k(biased_row, top_values, chosen)
+        if not (uses_ranks and _write_top_k_by_ranks(biased_row, by_rank, top_values, chosen)):
+            _write_top_k(biased_row, top_values, chosen)
         for slot in range(len(top_values)):
             loads[chosen[slot]] += 1
             total_score += scores[token, chosen[slot]]
@@ -220,6 +259,24 @@ def _select_in_groups(
             total_score += scores[token, chosen[slot]]
             total_biased += top_values[slot]
     return total_score, total_biased
+
+
+@njit(cache=True)
+def _select_on_hosts(scores, begins, ends, bias, top_k, limits, multiply, loads, totals):  # pragma: no cover - compiled
+    """Write the `loads`, which must start at 0, and both `totals [2, hosts, layers]`. See `select_on_hosts`."""
+    for host in range(len(begins)):
+        experts = np.empty((ends[host] - begins[host], top_k), np.int64)
+        for layer in range(len(scores)):
+            own = scores[layer][begins[host] : ends[host]]
+            if limits is None:
+                sums = _select_from_all(own, bias[host, layer], multiply, experts, loads[host, layer])
+            else:
+                n_groups, limited = limits
+                sums = _select_in_groups(
+                    own, bias[host, layer], n_groups, limited, multiply, experts, loads[host, layer]
+                )
+            totals[0, host, layer] = sums[0]
+            totals[1, host, layer] = sums[1]
 
 
 def kept(experts: Ints, scores: NDArray, capacity: int, policy: str) -> NDArray[np.bool_]:

@@ -26,6 +26,7 @@ MAX_SHARE_OF_GAPS = 0.3
 # The search for the best fixed bias.
 TOKENS_FOR_FIRST_GUESS = 32768
 NEWTON_STEPS = 8
+_LOAD_METRICS = ("maxvio", "min_load", "overload", "load_cv", "host_maxvio", "dead")
 
 
 def load_metrics(loads: Floats, hosts: int) -> dict[str, float]:
@@ -40,21 +41,32 @@ def load_metrics(loads: Floats, hosts: int) -> dict[str, float]:
     - overload: the mean excess of the relative loads over 1.
     - load_cv: their standard deviation.
     """
+    return {name: _load_metric(name, loads, hosts) for name in _LOAD_METRICS}
+
+
+def _load_metric(name: str, loads: Floats, hosts: int) -> float:
+    """Return one of the `load_metrics`."""
     mean_load = loads.mean(axis=1, keepdims=True)
     if not (mean_load > 0).all():
-        return {"maxvio": 0.0, "min_load": 0.0, "overload": 0.0, "load_cv": 0.0, "host_maxvio": 0.0, "dead": 0.0}
+        return 0.0
     relative = loads / mean_load
     n_experts = loads.shape[1]
-    first_experts = first_experts_of_hosts(n_experts, hosts)
-    mean_by_host = np.add.reduceat(relative, first_experts, axis=1) / np.diff([*first_experts, n_experts])
-    return {
-        "maxvio": float((relative.max(axis=1) - 1).mean()),
-        "min_load": float(relative.min(axis=1).mean()),
-        "overload": float((np.maximum(relative - 1, 0).sum(axis=1) / n_experts).mean()),
-        "load_cv": float(relative.std(axis=1).mean()),
-        "host_maxvio": float((mean_by_host.max(axis=1) - 1).mean()),
-        "dead": float((loads == 0).sum()),
-    }
+    match name:
+        case "maxvio":
+            return float((relative.max(axis=1) - 1).mean())
+        case "min_load":
+            return float(relative.min(axis=1).mean())
+        case "overload":
+            return float((np.maximum(relative - 1, 0).sum(axis=1) / n_experts).mean())
+        case "load_cv":
+            return float(relative.std(axis=1).mean())
+        case "host_maxvio":
+            first_experts = first_experts_of_hosts(n_experts, hosts)
+            mean_by_host = np.add.reduceat(relative, first_experts, axis=1) / np.diff([*first_experts, n_experts])
+            return float((mean_by_host.max(axis=1) - 1).mean())
+        case "dead":
+            return float((loads == 0).sum())
+    raise KeyError(name)
 
 
 def names_by_expert(layers: int, experts: int) -> list[str]:
@@ -69,7 +81,7 @@ def balance_metric(name: str, loads: Floats, reported_bias: Floats, hosts: int) 
     if layer_and_expert:
         values = loads if quantity == "load" else reported_bias
         return float(values[tuple(map(int, layer_and_expert))])
-    return load_metrics(loads, hosts)[name]
+    return _load_metric(name, loads, hosts)
 
 
 def first_experts_of_hosts(experts: int, hosts: int) -> list[int]:

@@ -10,7 +10,7 @@ import pytest
 import fedsim
 from fedsim.errors import InputError
 from fedsim.moe.oracle import exact_assignment
-from fedsim.moe.selection import select
+from fedsim.moe.selection import select, select_on_hosts
 from fedsim.moe.streams import recorded
 from fedsim.study.check import check
 
@@ -471,3 +471,20 @@ def test_there_is_no_regret_if_every_token_uses_all_experts(tmp_path):
     problem = {**SCORES, "tokens": 16, "moe_num_experts": 2, "moe_top_k": 2}
     frame = play(tmp_path, 2, {"regret": True}, problem, hosts=2, metrics=["regret"])
     assert frame["regret"].tolist() == [0, 0, 0]
+
+
+@pytest.mark.parametrize(("experts", "top_k"), [(8, 1), (9, 1), (64, 8), (65, 9), (4, 4)])
+def test_all_hosts_select_by_a_stable_sort(experts, top_k):
+    """On both sides of the limits of ranking, with and without ties, one call gives each host's loads and totals."""
+    rng = np.random.default_rng(0)
+    scores = rng.random((2, 30, experts))
+    scores[:, ::2] = scores[:, ::2].round(1)
+    bias = rng.integers(3, size=(3, 2, experts)) / 4
+    begins, ends = np.array([20, 0, 1]), np.array([30, 1, 20])
+    loads, score, biased = select_on_hosts(scores, begins, ends, bias, top_k, 1, 1, False)
+    for host, layer in np.ndindex(3, 2):
+        own = scores[layer, begins[host] : ends[host]]
+        chosen = np.argsort(-(own + bias[host, layer]), axis=1, kind="stable")[:, :top_k]
+        assert loads[host, layer].tolist() == np.bincount(chosen.ravel(), minlength=experts).tolist()
+        assert score[host, layer] == pytest.approx(np.take_along_axis(own, chosen, 1).sum(), rel=1e-13)
+        assert biased[host, layer] == pytest.approx(score[host, layer] + bias[host, layer, chosen].sum(), rel=1e-13)
