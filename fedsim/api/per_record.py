@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 import torch
@@ -53,14 +53,34 @@ class RecordGradients(Protocol):
         ...
 
 
+class ChosenRecords(NamedTuple):
+    """Some records of many nodes. Those of node `nodes[i]` are `records[ends[i] : ends[i + 1]]`."""
+
+    nodes: NDArray[np.int64]
+    ends: NDArray[np.int64]
+    records: NDArray[np.int64]
+
+
+class Columns(NamedTuple):
+    """The gradients `s a'` of m records for one tensor, as `signals [outputs, m]` and `inputs [inputs, m]`."""
+
+    signals: NDArray[Any]
+    inputs: NDArray[Any]
+
+
 @runtime_checkable
 class RecordsOfManyNodes(Protocol):
     """Per-record gradients that one call can compute for many nodes, each at its own point."""
 
-    def by_layer(self, nodes: NDArray[np.int64], records: NDArray[np.int64], x: torch.Tensor) -> list[torch.Tensor]:
-        """Return the gradient of record `records[j]` of node `nodes[j]` at `x[j]`, as `[m, size]` for each layer.
+    @property
+    def n_features(self) -> int:
+        """The length of a record."""
+        ...
 
-        No bit of a row may depend on the other rows, or on their number.
+    def by_layer(self, records: ChosenRecords, x: torch.Tensor) -> list[list[Columns]]:
+        """Return the records' gradients for each tensor of each layer. `x` has a row for each node.
+
+        No bit of a column may depend on the other columns, or on their number.
         """
         ...
 

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.per_record import RecordGradients, RecordsOfManyNodes
+from fedsim.api.per_record import ChosenRecords, RecordGradients, RecordsOfManyNodes
 from fedsim.api.privacy import Clip
 from fedsim.errors import Unsupported
 from fedsim.privacy.clipping import clipped_sum, clipped_sums
@@ -17,9 +17,13 @@ from fedsim.privacy.clipping import clipped_sum, clipped_sums
 if TYPE_CHECKING:
     from fedsim.engine.block import Block
 
-SMALL_NODE = 1 << 14
-"""Largest product of records and parameters at which a node shares a call with others. Matrix products win above it."""
-ENTRIES_PER_CALL = 1 << 17
+# The work of the compiled loops is measured in entries of gradients. These constants are fitted to their times.
+SMALL_NODE = 400_000
+"""The most work at which a node shares the loops with others. Above it, a separate pass of matrix products wins."""
+WORK_PER_CALL = 1 << 22
+WORK_OF_FEATURE = 2  # It is gathered and transposed.
+WORK_OF_RECORD = 32  # for its weight, norm and factor
+WORK_OF_PARAMETER = 12  # to start the loops over a node's records
 
 
 def _required_record_gradients(oracle: Block) -> RecordGradients:
@@ -59,28 +63,26 @@ def clipped_means(
     rows = np.arange(len(x)) if computing_nodes is None else np.flatnonzero(computing_nodes[oracle.nodes])
     n_records = oracle.records[rows] if weights is None else np.count_nonzero(weights, axis=1)[rows]
 
-    def weights_of(some_rows: NDArray[np.int64]) -> NDArray[np.float64]:
-        return _equal_weights(oracle.records[some_rows]) if weights is None else weights[some_rows]
-
     means = torch.zeros_like(x)
     with oracle.computing(evaluations * len(rows)):
         # The two ways round differently. So the choice depends only on a node's own size, and not on its block.
         is_small = np.zeros(len(rows), bool)
         if isinstance(gradients, RecordsOfManyNodes) and x.is_cpu and x.dtype in (torch.float32, torch.float64):
-            entries = n_records * x.shape[1]
-            is_small = (entries > 0) & (entries <= SMALL_NODE)
-            for group in _groups(rows[is_small], entries[is_small]):
+            of_record = x.shape[1] + WORK_OF_FEATURE * gradients.n_features + WORK_OF_RECORD
+            work = n_records * of_record + WORK_OF_PARAMETER * x.shape[1]
+            is_small = (n_records > 0) & (work <= SMALL_NODE)
+            for group in _groups(rows[is_small], work[is_small]):
+                records, record_weights = _used_records(oracle, group, weights)
                 radius = clip.radius[group] if isinstance(clip.radius, torch.Tensor) else clip.radius
                 earlier = None if before is None else before[group]
                 means[group] = clipped_sums(
-                    gradients, oracle.nodes[group], weights_of(group), x[group], replace(clip, radius=radius), earlier
+                    gradients, records, record_weights, x[group], replace(clip, radius=radius), earlier
                 )
         for row in rows[~is_small].tolist():
-            [record_weights] = weights_of(np.array([row]))
-            used = np.flatnonzero(record_weights)
+            used, record_weights = _used_records(oracle, np.array([row]), weights)
             earlier = None if before is None else before[row]
             node = int(oracle.nodes[row])
-            means[row] = clipped_sum(gradients, node, used, record_weights[used], x[row], clip.of_row(row), earlier)
+            means[row] = clipped_sum(gradients, node, used.records, record_weights, x[row], clip.of_row(row), earlier)
     if len(rows):
         samples = evaluations * n_records
         # `passes` and `records` determine the simulated time. `gradients` and `samples` are the costs that are counted.
@@ -88,12 +90,21 @@ def clipped_means(
     return means
 
 
-def _equal_weights(n_records: NDArray[np.int64]) -> NDArray[np.float64]:
-    """Return the weights of a plain mean for nodes with these numbers of records, `[nodes, most records]`."""
-    return (np.arange(n_records.max()) < n_records[:, None]) / n_records[:, None]
+def _used_records(
+    oracle: Block, rows: NDArray[np.int64], weights: NDArray[np.float64] | None
+) -> tuple[ChosenRecords, NDArray[np.float64]]:
+    """Return the records of these rows whose weight is not 0, and their weights. See `clipped_means`."""
+    if weights is None:
+        counts = oracle.records[rows]
+        ends = np.append(0, counts.cumsum())
+        records = np.arange(ends[-1]) - ends[:-1].repeat(counts)
+        return ChosenRecords(oracle.nodes[rows], ends, records), 1 / counts.repeat(counts)
+    places, records = np.nonzero(weights[rows])
+    ends = np.searchsorted(places, np.arange(len(rows) + 1))
+    return ChosenRecords(oracle.nodes[rows], ends, records), weights[rows[places], records]
 
 
-def _groups(rows: NDArray[np.int64], entries: NDArray[np.int64]) -> list[NDArray[np.int64]]:
-    """Split the rows into groups whose gradients have about `ENTRIES_PER_CALL` entries together."""
-    group_of_row = np.cumsum(entries) // ENTRIES_PER_CALL
+def _groups(rows: NDArray[np.int64], work: NDArray[np.int64]) -> list[NDArray[np.int64]]:
+    """Split the rows into groups that have about `WORK_PER_CALL` together, which bounds the memory."""
+    group_of_row = np.cumsum(work) // WORK_PER_CALL
     return np.split(rows, np.flatnonzero(np.diff(group_of_row)) + 1) if len(rows) else []

@@ -10,15 +10,16 @@ much weight.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.per_record import RecordGradients, RecordsOfManyNodes, Signals
+from fedsim.api.per_record import ChosenRecords, Columns, RecordGradients, RecordsOfManyNodes, Signals
 from fedsim.api.privacy import Clip
-from fedsim.api.rows import squares
+from fedsim.problems.record_columns import add_squared_norms, weighted_sums
 
 FLOAT32_MARGIN = 1 - 1e-5
 """Factor that reduces the clipping radius in float32, because rounding can make norms too small."""
@@ -84,49 +85,57 @@ def clipped_sum(
     return total.to(x.device)
 
 
+@np.errstate(all="ignore")  # Gradients may be huge or not finite.
 def clipped_sums(
     gradients: RecordsOfManyNodes,
-    nodes: NDArray[np.int64],
+    records: ChosenRecords,
     weights: NDArray[np.float64],
     x: torch.Tensor,
     clip: Clip,
     before: torch.Tensor | None = None,
 ) -> torch.Tensor:
-    """Return the `clipped_sum` of many nodes, `[nodes, dim]`. All gradients of their records are stored at once.
+    """Return the `clipped_sum` of many nodes, `[nodes, dim]`. No bit of a node's sum depends on the other nodes.
 
-    `x`, `before`, `weights [nodes, most records]` and a tensor `clip.radius` have one row for each node. Each node
-    needs a record whose weight is not 0. No bit of a node's sum depends on the other nodes.
+    `weights` has an entry for each of the records. `x`, `before` and a tensor `clip.radius` have a row for each node.
     """
-    rows, records = np.nonzero(weights)
-    row_of_record = torch.from_numpy(rows)
 
-    def groups_at(points: torch.Tensor) -> list[torch.Tensor]:
-        layers = gradients.by_layer(nodes[rows], records, points.index_select(0, row_of_record))
-        return layers if clip.per_layer or len(layers) == 1 else [torch.cat(layers, dim=1)]
+    def squared_norms(new: list[list[Columns]], old: list[list[Columns]] | None = None) -> torch.Tensor:
+        totals = np.zeros((len(new), len(weights)))
+        for group, factors_of_tensor in _factors_by_tensor(new, old):
+            add_squared_norms(*factors_of_tensor, totals[group])
+        return torch.from_numpy(totals).T
 
-    def squared_norms(groups: list[torch.Tensor]) -> torch.Tensor:
-        return torch.stack([squares(group) for group in groups], dim=1)
+    def groups_at(points: torch.Tensor) -> list[list[Columns]]:
+        layers = gradients.by_layer(records, points)
+        groups = layers if clip.per_layer else [[tensor for layer in layers for tensor in layer]]
+        if before is None or clip.inner is None:
+            return groups
+        inner = _clipping_factors(squared_norms(groups), Clip(clip.inner, clip.per_layer), x.dtype).numpy().T
+        return [[Columns((s * inner[k]).astype(s.dtype), a) for s, a in group] for k, group in enumerate(groups)]
 
-    def scaled(groups: list[torch.Tensor], by: torch.Tensor) -> list[torch.Tensor]:
-        return [group * by[:, place, None].to(x.dtype) for place, group in enumerate(groups)]
+    # The earlier point comes first, because a problem may have kept its latest gradients.
+    old = None if before is None else groups_at(before)
+    new = groups_at(x)
+    squared = squared_norms(new, old)
+    radius_by_node = np.broadcast_to(np.asarray(clip.radius, np.float64), (len(x), 1))
+    radius = radius_by_node.repeat(np.diff(records.ends), axis=0)
+    clipping = factors(squared, torch.from_numpy(radius), clip.per_layer, x.dtype).numpy().T
+    clipping = np.where(_has_finite_norm(squared, x.dtype).numpy(), clipping, 0.0)
+    clipped_weights = np.ascontiguousarray(weights * np.where(np.isfinite(radius.T), clipping, 1.0))
+    sums = [
+        weighted_sums(*factors_of_tensor, clipped_weights[group], records.ends)
+        for group, factors_of_tensor in _factors_by_tensor(new, old)
+    ]
+    return torch.from_numpy(np.concatenate(sums, axis=1)).to(x.dtype)
 
-    groups = groups_at(x)
-    if before is not None:
-        old = groups_at(before)
-        if clip.inner is not None:
-            inner = Clip(clip.inner, clip.per_layer)
-            groups, old = (scaled(one, _clipping_factors(squared_norms(one), inner, x.dtype)) for one in (groups, old))
-        groups = [new - earlier for new, earlier in zip(groups, old, strict=True)]
 
-    squared = squared_norms(groups)
-    radius = torch.as_tensor(clip.radius, dtype=torch.float64).expand(len(nodes), 1).index_select(0, row_of_record)
-    is_clipped = radius.isfinite()
-    clipping = torch.where(is_clipped, factors(squared, radius, clip.per_layer, x.dtype), 1.0)
-    terms = torch.cat(scaled(groups, torch.from_numpy(weights[rows, records])[:, None] * clipping), dim=1).numpy()
-    terms[(is_clipped[:, 0] & ~_has_finite_norm(squared, x.dtype)).numpy()] = 0.0
-    first_records = np.searchsorted(rows, np.arange(len(nodes)))
-    with np.errstate(all="ignore"):  # Without clipping, a run may diverge.
-        return torch.from_numpy(np.add.reduceat(terms, first_records, dtype=np.float64)).to(x.dtype)
+def _factors_by_tensor(
+    new: list[list[Columns]], old: list[list[Columns]] | None
+) -> Iterator[tuple[int, tuple[Any, ...]]]:
+    """Yield the group of each tensor, and its factors `s, a, old_s, old_a` for `record_columns.py`."""
+    for group, tensors in enumerate(new):
+        for place, tensor in enumerate(tensors):
+            yield group, (*tensor, *((None, None) if old is None else old[group][place]))
 
 
 def _add_clipped_gradients(

@@ -8,14 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple
+from functools import partial
+from typing import Any, Literal, NamedTuple, TypeVar
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.per_record import CHUNK_BYTES
-from fedsim.api.rows import row_sums
+from fedsim.api.per_record import CHUNK_BYTES, ChosenRecords, Columns
+from fedsim.problems.record_columns import products
 from fedsim.problems.record_forms import ByLayer, Factors, Whole
 
 MOST_RECORDS = 1 << 16  # of one pass
@@ -23,6 +24,8 @@ KEPT_BYTES = 1 << 26  # for the latest gradients of all nodes together
 
 Activation = Literal["tanh", "softplus", "none"]
 OutputGradient = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
+Linear = Callable[..., torch.Tensor]  # applies a weight and an optional bias to each record
+Gradients = TypeVar("Gradients")
 
 
 @dataclass(frozen=True)
@@ -65,10 +68,11 @@ class DenseSignals(ByLayer):
 class _Evaluation(NamedTuple):
     """The gradients of some records at a point. Both are given by their bytes."""
 
-    records: bytes
+    records: tuple[bytes, ...]
     point: bytes
+    features: torch.Tensor
     labels: torch.Tensor
-    gradients: DenseSignals
+    gradients: Any
     n_bytes: int
 
 
@@ -98,7 +102,7 @@ class DenseRecords:
         self._activation, self._activation_derivative = ACTIVATIONS[activation]
         self._output_gradient = output_gradient
         self._records = records
-        self._latest: dict[tuple[int, torch.dtype], _Evaluation] = {}
+        self._latest: dict[tuple[Any, torch.dtype], _Evaluation] = {}
         self._kept_bytes = 0
         width = sum(layer.inputs + layer.outputs for layer in self.layers)
         width += sum(layer.inputs for layer in self.layers[1:] if layer.outputs == 1)  # explicit gradients
@@ -107,31 +111,50 @@ class DenseRecords:
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> DenseSignals:
         """Return the inputs and output gradients of every layer, for records of a node at `x [dim]`."""
-        n_bytes = x.nbytes + len(records) * self._record_bytes
-        latest = self._latest.get((node, x.dtype))
+
+        def read() -> tuple[torch.Tensor, torch.Tensor]:
+            features, labels = self._records(node, records)
+            return features.to(x.dtype), labels
+
+        return self._kept_or_new(node, [records], x, read, self._gradients)
+
+    def _kept_or_new(
+        self,
+        owner: Any,
+        numbers: Sequence[NDArray[np.int64]],
+        x: torch.Tensor,
+        read: Callable[[], tuple[torch.Tensor, torch.Tensor]],
+        compute: Callable[[torch.Tensor, torch.Tensor, torch.Tensor], Gradients],
+    ) -> Gradients:
+        """Return `compute(*read(), x)`, and reuse the owner's latest features or gradients if they are the same.
+
+        The arrays `numbers` identify the records, and the last one has an entry for each.
+        """
+        n_bytes = x.nbytes + len(numbers[-1]) * self._record_bytes
+        latest = self._latest.get((owner, x.dtype))
         kept_bytes = self._kept_bytes + n_bytes - (latest.n_bytes if latest else 0)
         if kept_bytes > KEPT_BYTES or not x.is_cpu:
-            return self._gradients(*self._records(node, records), x)
+            return compute(*read(), x)
 
-        numbers = records.tobytes()
+        records = tuple(array.tobytes() for array in numbers)
         point = x.contiguous().view(torch.uint8).numpy().tobytes()
-        if not latest or latest.records != numbers:
-            features, labels = self._records(node, records)
+        if not latest or latest.records != records:
+            features, labels = read()
         elif latest.point == point:
             return latest.gradients
         else:
-            features, labels = latest.gradients.parts[0].inputs, latest.labels
-        gradients = self._gradients(features, labels, x)
-        self._latest[node, x.dtype] = _Evaluation(numbers, point, labels, gradients, n_bytes)
+            features, labels = latest.features, latest.labels
+        gradients = compute(features, labels, x)
+        self._latest[owner, x.dtype] = _Evaluation(records, point, features, labels, gradients, n_bytes)
         self._kept_bytes = kept_bytes
         return gradients
 
     def _gradients(self, features: torch.Tensor, labels: torch.Tensor, x: torch.Tensor) -> DenseSignals:
-        """Make a forward and a backward pass, at one point `x [dim]`, or at one for each record, `x [m, dim]`."""
+        """Make a forward and a backward pass at `x [dim]`."""
         weights = self._weights(x)
-        inputs, outputs = self._forward(features.to(x.dtype), weights)
+        inputs, outputs = self._forward(features, weights, _linear)
         output_gradient = self._output_gradient(outputs[-1], labels)
-        return DenseSignals(self.layers, self._backward(output_gradient, weights, inputs, outputs))
+        return DenseSignals(self.layers, self._backward(output_gradient, weights, inputs, outputs, _linear))
 
     def _backward(
         self,
@@ -139,6 +162,7 @@ class DenseRecords:
         weights: list[tuple[torch.Tensor, torch.Tensor | None]],
         inputs: list[torch.Tensor],
         outputs: list[torch.Tensor],
+        linear: Linear,
     ) -> list[LayerSignals]:
         """Return each layer's input and output gradient, by backpropagation. The lists have one entry per layer."""
         gradient = last_output_gradient
@@ -147,12 +171,12 @@ class DenseRecords:
             # The activation turns the output of this layer into the input of the next one.
             next_weight, _ = weights[layer + 1]
             next_input = inputs[layer + 1]
-            gradient = _linear(gradient, next_weight.mT) * self._activation_derivative(outputs[layer], next_input)
+            gradient = linear(gradient, next_weight.mT).mul_(self._activation_derivative(outputs[layer], next_input))
             last_to_first.append(LayerSignals(inputs[layer], gradient))
         return last_to_first[::-1]
 
     def _forward(
-        self, features: torch.Tensor, weights: list[tuple[torch.Tensor, torch.Tensor | None]]
+        self, features: torch.Tensor, weights: list[tuple[torch.Tensor, torch.Tensor | None]], linear: Linear
     ) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
         """Return the input of each layer, and its output before the activation."""
         inputs: list[torch.Tensor] = []
@@ -160,7 +184,7 @@ class DenseRecords:
         for weight, bias in weights:
             layer_input = self._activation(outputs[-1]) if outputs else features
             inputs.append(layer_input)
-            outputs.append(_linear(layer_input, weight, bias))
+            outputs.append(linear(layer_input, weight, bias))
         return inputs, outputs
 
     def _weights(self, x: torch.Tensor) -> list[tuple[torch.Tensor, torch.Tensor | None]]:
@@ -176,24 +200,49 @@ class DenseRecords:
 class DenseRecordsOfManyNodes(DenseRecords):
     """The same, for a function `records` that also accepts an array with the node of each record."""
 
-    def by_layer(self, nodes: NDArray[np.int64], records: NDArray[np.int64], x: torch.Tensor) -> list[torch.Tensor]:
-        """Return the gradient of each record at its own row of x, as `[m, size]` for each layer."""
-        gradients = []
-        parts = self._gradients(*self._records(nodes, records), x).parts
-        for layer, signals in zip(self.layers, parts, strict=True):
-            matrices = (signals.output_gradients[:, :, None] * signals.inputs[:, None, :]).flatten(1)
-            gradients.append(torch.cat([matrices, signals.output_gradients], dim=1) if layer.bias else matrices)
-        return gradients
+    @property
+    def n_features(self) -> int:
+        return self.layers[0].inputs
+
+    def by_layer(self, records: ChosenRecords, x: torch.Tensor) -> list[list[Columns]]:
+        """Return the records' gradients for each tensor of each layer. `x` has a row for each node."""
+
+        def read() -> tuple[torch.Tensor, torch.Tensor]:
+            features, labels = self._records(records.nodes.repeat(np.diff(records.ends)), records.records)
+            return _transposed(features.to(x.dtype)), labels
+
+        owner = "from node", int(records.nodes[0])
+        return self._kept_or_new(owner, records, x, read, partial(self._columns, records.ends))
+
+    def _columns(
+        self, ends: NDArray[np.int64], features: torch.Tensor, labels: torch.Tensor, x: torch.Tensor
+    ) -> list[list[Columns]]:
+        """Make a forward and a backward pass for `features [inputs, m]`, each node at its own row of x."""
+
+        def linear(columns: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = None) -> torch.Tensor:
+            biases = weight.new_zeros(weight.shape[:2]) if bias is None else bias.contiguous()
+            return torch.from_numpy(products(weight.contiguous().numpy(), biases.numpy(), columns.numpy(), ends))
+
+        weights = self._weights(x)
+        inputs, outputs = self._forward(features, weights, linear)
+        output_gradient = _transposed(self._output_gradient(_transposed(outputs[-1]), labels).to(x.dtype))
+        ones = np.ones_like(features.numpy()[:1])  # the input of a bias
+        by_layer = []
+        for layer, part in zip(
+            self.layers, self._backward(output_gradient, weights, inputs, outputs, linear), strict=True
+        ):
+            matrix = Columns(part.output_gradients.numpy(), part.inputs.numpy())
+            by_layer.append([matrix, Columns(matrix.signals, ones)] if layer.bias else [matrix])
+        return by_layer
+
+
+def _transposed(matrix: torch.Tensor) -> torch.Tensor:
+    return torch.from_numpy(np.ascontiguousarray(matrix.numpy().T))
 
 
 def _linear(rows: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = None) -> torch.Tensor:
-    """Return `weight @ row + bias` for each of the `rows`. Weight and bias are common, or have one entry per row."""
-    if weight.dim() == 2:
-        return rows @ weight.T if bias is None else torch.addmm(bias, rows, weight.T)
-    # The order of a sum in `bmm` may depend on the number of rows.
-    terms = weight * rows[:, None, :]
-    products = row_sums(terms.flatten(0, 1)).view(terms.shape[:2]).to(rows.dtype)
-    return products if bias is None else products + bias
+    """Return `weight @ row + bias` for each of the `rows`."""
+    return rows @ weight.T if bias is None else torch.addmm(bias, rows, weight.T)
 
 
 def softplus(z: torch.Tensor) -> torch.Tensor:
@@ -201,15 +250,28 @@ def softplus(z: torch.Tensor) -> torch.Tensor:
     return z.clamp(min=0) + torch.log1p(torch.exp(-z.abs()))
 
 
+def _softplus_without_autograd(z: torch.Tensor) -> torch.Tensor:
+    """Return the same bits as `softplus`, with two arrays instead of six."""
+    logarithm = torch.copysign(z, -1, out=_empty_like(z)).exp_().log1p_()
+    return logarithm.add_(torch.clamp(z, min=0, out=_empty_like(z)))
+
+
+def _empty_like(z: torch.Tensor) -> torch.Tensor:
+    """Return a tensor in NumPy's memory if possible. glibc cannot reuse the gaps that torch's aligned tensors leave."""
+    if z.is_cpu and z.dtype in (torch.float32, torch.float64):
+        return torch.from_numpy(np.empty_like(z.numpy()))
+    return torch.empty_like(z)
+
+
 def _softplus_slope(z: torch.Tensor, value: torch.Tensor) -> torch.Tensor:
     """Return the derivative of softplus, `1 / (1 + exp(-z))`. `value` is unused, but `ACTIVATIONS` requires it."""
-    return (0.5 * z).tanh_().add_(1).mul_(0.5)
+    return torch.mul(z, 0.5, out=_empty_like(z)).tanh_().add_(1).mul_(0.5)
 
 
 # Each activation has a function of z, and its derivative as a function of z and of the value at z.
 ACTIVATIONS: dict[str, tuple[Callable[..., torch.Tensor], Callable[..., torch.Tensor]]] = {
     "tanh": (torch.tanh, lambda z, value: 1 - value * value),
-    "softplus": (softplus, _softplus_slope),
+    "softplus": (_softplus_without_autograd, _softplus_slope),
     "none": (lambda z: z, lambda z, value: torch.ones_like(z)),
 }
 

@@ -8,13 +8,25 @@ import pytest
 import torch
 from support.private_cases import NETWORK, problem
 
-from fedsim.api.per_record import ModuleRecords
+from fedsim.api.per_record import ChosenRecords, ModuleRecords
 from fedsim.api.privacy import Clip
+from fedsim.columns import Counts
+from fedsim.engine import clipped_gradients
+from fedsim.engine.oracle import BlockOracle
+from fedsim.engine.streams import Streams
 from fedsim.errors import InputError, Unsupported
 from fedsim.privacy.clipping import clipped_sum, clipped_sums, factors
 from fedsim.problems import dense_per_record
 from fedsim.problems.analytic.shared_curvature import SharedCurvature
-from fedsim.problems.dense_per_record import DenseRecords, DenseSignals, Layer, LayerSignals, cross_entropy_slope
+from fedsim.problems.dense_per_record import (
+    DenseRecords,
+    DenseRecordsOfManyNodes,
+    DenseSignals,
+    Layer,
+    LayerSignals,
+    cross_entropy_slope,
+    square_slope,
+)
 from fedsim.problems.models.mlp import mlp
 from fedsim.problems.networks.layer_records import LayerRecords
 from fedsim.problems.networks.module import ModuleProblem
@@ -352,6 +364,13 @@ def _by_hand(p, x, before, weights, radii, clip):
     return sums
 
 
+def _sums_of_nodes(gradients, nodes, weights, x, clip, before=None):
+    """Return `clipped_sums` for `weights [nodes, most records]`."""
+    rows, records = np.nonzero(weights)
+    ends = np.searchsorted(rows, np.arange(len(nodes) + 1))
+    return clipped_sums(gradients, ChosenRecords(nodes, ends, records), weights[rows, records], x, clip, before)
+
+
 @pytest.mark.parametrize(("per_layer", "inner"), [(False, None), (True, 0.7)])
 def test_many_nodes_are_clipped_in_one_call_as_each_is_alone(per_layer, inner):
     """With unequal points, radii and weights, each sum is right to 1e-12, and has the bits of a call for one node."""
@@ -362,7 +381,7 @@ def test_many_nodes_are_clipped_in_one_call_as_each_is_alone(per_layer, inner):
 
     def sums(rows):
         clip = Clip(radii[rows], per_layer, inner)
-        return clipped_sums(p.per_record(), np.arange(3)[rows], weights[rows], x[rows], clip, before[rows])
+        return _sums_of_nodes(p.per_record(), np.arange(3)[rows], weights[rows], x[rows], clip, before[rows])
 
     together = sums(slice(None))
     expected = _by_hand(p, x, before, weights, radii[:, 0].tolist(), Clip(1.0, per_layer, inner))
@@ -374,6 +393,55 @@ def test_a_record_without_a_finite_gradient_is_left_out_of_a_common_call():
     """An infinite feature removes only its own record from the sum of its node."""
     p = problem({"kind": "ridge", "l2": 0.1, "data": {"kind": "diabetes", "normalise": "columns"}}, 2)
     x, weights = torch.full((2, p.dim), 0.3, dtype=torch.float64), np.array([[0.2, 0.0, 0.5], [0.1, 0.3, 0.6]])
-    expected = clipped_sums(p.per_record(), np.arange(2), weights, x, Clip(0.4))
+    expected = _sums_of_nodes(p.per_record(), np.arange(2), weights, x, Clip(0.4))
     p.features[1, 0], weights[0, 1] = math.inf, 0.3
-    assert torch.equal(clipped_sums(p.per_record(), np.arange(2), weights, x, Clip(0.4)), expected)
+    assert torch.equal(_sums_of_nodes(p.per_record(), np.arange(2), weights, x, Clip(0.4)), expected)
+
+
+@pytest.mark.parametrize("inner", [None, 0.3])
+@pytest.mark.parametrize("per_layer", [False, True])
+def test_the_loops_bound_every_record_in_float32(per_layer, inner):
+    """Huge, tiny, cancelling and non-finite terms: no record adds more than the radius, alone or among others."""
+    rng, m = np.random.default_rng(3), 600
+    features = (rng.standard_normal((m, 5)) * 10.0 ** rng.uniform(-25, 25, (m, 1))).astype(np.float32)
+    features[::50, 0], features[1::50, 2], features[2::50] = np.inf, np.nan, 0
+    features, labels = torch.from_numpy(features), torch.from_numpy(rng.standard_normal(m, np.float32))
+    layers = [Layer(5, 3), Layer(3, 1)]
+    gradients = DenseRecordsOfManyNodes(layers, "softplus", square_slope, lambda _, k: (features[k], labels[k]))
+    x = torch.from_numpy(rng.standard_normal((1, 22), np.float32))
+    clip = Clip(0.01, per_layer, inner)
+
+    def sums(ends, before):
+        rows = len(ends) - 1
+        records = ChosenRecords(np.arange(rows), ends, np.arange(m))
+        before = None if before is None else before.expand(rows, -1)
+        return clipped_sums(gradients, records, np.ones(m), x.expand(rows, -1), clip, before).double()
+
+    for before in (None, x * (1 + 2e-7), x + 1e-3, -x):
+        of_records = sums(np.arange(m + 1), before)
+        norms = of_records.norm(dim=1)
+        assert norms.max() <= 0.01
+        assert not of_records[::50].any()
+        assert not of_records[1::50].any()
+        if before is None:
+            assert norms.max() > 0.00999
+        # No record rounds away the terms of the others.
+        torch.testing.assert_close(sums(np.array([0, m]), before)[0], of_records.sum(dim=0), rtol=1e-6, atol=1e-8)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("small_node", [0, 12_000, 20_000, 10**9])
+def test_nodes_on_both_sides_of_the_limit_of_the_loops_agree(monkeypatch, small_node):
+    """The loops and the matrix products give one mean to 1e-12, and a node's bits do not depend on its block."""
+    p, rng = problem(NETWORK, 3), np.random.default_rng(2)
+    x, before = (p.initial + 0.3 * torch.from_numpy(rng.standard_normal((3, p.dim))) for _ in range(2))
+    weights = rng.random((3, p.records.min())) * (np.arange(p.records.min()) < np.array([[2], [40], [12]]))
+    monkeypatch.setattr(clipped_gradients, "SMALL_NODE", small_node)
+
+    def means(rows):
+        oracle = BlockOracle(p, np.arange(3)[rows], Streams(0), Counts())
+        return clipped_gradients.clipped_means(oracle, x[rows], Clip(0.05), before[rows], weights[rows], None)
+
+    expected = _by_hand(p, x, before, weights, [0.05] * 3, Clip(1.0))
+    np.testing.assert_allclose(means(slice(None)), expected, rtol=0, atol=1e-12 * np.abs(expected).max())
+    assert torch.equal(means(slice(None)), torch.cat([means(slice(row, row + 1)) for row in range(3)]))
