@@ -22,7 +22,9 @@ MOST_POINTS = 50_000  # of a refined grid for one release, which then takes abou
 MIN_MULTIPLIER = 0.01  # The grid has about 1 / (GRID z^2) points, which a smaller z would not fit into memory.
 
 
-@lru_cache(maxsize=512)
+# The runs of a study repeat the same calls in order. A cache that is shorter than a run would lose each value before
+# its next use. A run has up to 1,001 exact observations, with a call for each kind of worker.
+@lru_cache(maxsize=1 << 15)
 def epsilon_of_events(events: Events, delta: float, relation: str, refines: bool = True) -> float:
     """Return an upper bound for the epsilon of a sequence of Gaussian releases at `delta`.
 

@@ -59,3 +59,13 @@ def test_a_run_of_an_earlier_version_keeps_its_coarse_grid(tmp_path, monkeypatch
     resumed = fedsim.resume(tmp_path / "cut")
     assert resumed.digest == whole.digest != fedsim.run(**sections, folder=tmp_path / "new").digest
     assert resumed.metrics["epsilon"].equals(whole.metrics["epsilon"])
+
+
+def test_a_second_run_does_not_call_the_accountant_again():
+    """The cache holds the 1,001 exact observations of a run, also for several kinds of workers."""
+    # With so little noise, the bound needs no distribution, and is fast.
+    run = [((0.001 * worker, 0.5, count),) for count in range(1, 1002) for worker in (1, 2)]
+    first = [epsilon_of_events(events, 1e-5, "zero_out") for events in run]
+    calls = epsilon_of_events.cache_info().misses
+    assert [epsilon_of_events(events, 1e-5, "zero_out") for events in run] == first
+    assert epsilon_of_events.cache_info().misses == calls
