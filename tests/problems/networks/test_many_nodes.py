@@ -9,6 +9,7 @@ from torch import nn
 
 from fedsim.data.record_lists import RecordLists
 from fedsim.data.table import Data
+from fedsim.problems.models.layers import Softplus
 from fedsim.problems.networks import common_passes
 from fedsim.problems.networks.module import ModuleProblem
 from fedsim.problems.networks.row_gradients import RowGradients
@@ -70,3 +71,35 @@ def test_lack_of_memory_is_no_failure_of_a_shortcut(monkeypatch):
     monkeypatch.setattr(RowGradients, "terms", exhausted)
     with pytest.raises(torch.OutOfMemoryError):
         problem_of(np.array([4, 4]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("largest", [256, 257, 1000])
+def test_rows_of_similar_lengths_are_computed_together(largest):
+    """Gradients and losses equal those of torch and of other blocks, and long padding is not computed."""
+    torch.manual_seed(0)
+    sizes = np.array([largest, 3, 32, 33, 125, 126, 250, 1, 64])
+    model = nn.Sequential(nn.Linear(3, 4), Softplus(), nn.Linear(4, 3)).double()
+    rng = np.random.default_rng(0)
+    features = rng.normal(size=(sizes.sum(), 3))
+    data = Data(features, features.argmax(1), {}, "unequal", "multiclass", ("a", "b", "c"), ())
+    problem = ModuleProblem(model, data, RecordLists(rng.permutation(len(data)), sizes), "cross_entropy")
+    x = problem.initial + torch.from_numpy(rng.normal(size=(len(sizes), problem.dim)))
+    nodes = np.arange(len(sizes))
+
+    engine, shapes = problem._gradient_engine, []
+    vmapped = engine._vmapped_gradient
+    engine._vmapped_gradient = lambda *arguments: shapes.append(arguments[-1].shape) or vmapped(*arguments)
+    gradients, losses = problem.gradient(x, nodes), problem.loss(x, nodes)
+    n_computed = sum(rows * width for rows, width in shapes)
+    assert sizes.sum() <= n_computed <= (9 * 256 if largest == 256 else 2.5 * sizes.sum())
+
+    for node, part in enumerate(problem.parts):
+        nn.utils.vector_to_parameters(x[node], model.parameters())
+        loss = nn.functional.cross_entropy(model(torch.from_numpy(features[part])), torch.from_numpy(data.labels[part]))
+        expected = nn.utils.parameters_to_vector(torch.autograd.grad(loss, [*model.parameters()]))
+        torch.testing.assert_close(gradients[node], expected, rtol=1e-10, atol=1e-13)
+        assert losses[node].item() == pytest.approx(loss.item(), rel=1e-12)
+    for rows in ([1, 7], [0, 4], [5, 6, 8], [2, 3]):
+        assert torch.equal(problem.gradient(x[rows], nodes[rows]), gradients[rows])
+        assert torch.equal(problem.loss(x[rows], nodes[rows]), losses[rows])
