@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Self
 import torch
 
 from fedsim import Collect, Gather, Rows, SyncAlgorithm
-from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
+from fedsim.api.algorithm import Draws, Oracle, Provenance, QueryCosts, Setting
 from fedsim.api.ranges import NonNegativeFloat, Positive
 
 
@@ -75,6 +75,9 @@ class CBO(SyncAlgorithm):
         setting.require(self.called, *needs)
         problem = setting.problem
         return super().resolve(setting).derived(_scatters=setting.common_start, _box=problem.box, _problem=problem)
+
+    def _query_costs(self, setting: Setting) -> QueryCosts:
+        return QueryCosts(1, setting.n, remedy="use fewer particles (topology.n)")
 
     def models(self) -> Mapping[str, Any]:
         """Make the metrics use the consensus point, because exploring particles would dominate the plain mean."""

@@ -11,7 +11,8 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim import InputError, Mean, Sampling, Serve, Shared, StepSize, SyncAlgorithm
-from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
+from fedsim.algorithms.estimators import probes_around
+from fedsim.api.algorithm import Draws, Oracle, Provenance, QueryCosts, Setting
 from fedsim.api.ranges import Count, Positive
 from fedsim.compression import Packed
 
@@ -94,6 +95,11 @@ class DeComFL(SyncAlgorithm):
             setting.require(self.called, "sampled values")  # `called` is the method's name in the error
         return super().resolve(setting)
 
+    def _query_costs(self, setting: Setting) -> QueryCosts:
+        n_clients = self.participants or setting.n - setting.problem.unseen_clients
+        remedy = "lower algorithm.local_steps or algorithm.directions"
+        return QueryCosts(self.local_steps * (1 + self.directions), n_clients, remedy=remedy)
+
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.int64]:
         """Return `participants` random clients, or all clients if this option is None."""
         return rng.shared("clients").permutation(n)[: self.participants]
@@ -103,7 +109,9 @@ class DeComFL(SyncAlgorithm):
 
     def step(self, x: torch.Tensor, slopes: torch.Tensor, z: torch.Tensor, f: Oracle) -> torch.Tensor:
         """Return the models after one step with `slopes [rows, P]` along the directions `z [P, dim]`."""
-        slopes_times_directions = (slopes[:, p, None] * z[p] for p in range(len(z)))
+        # Probes of whole numbers are stretched, and their slopes with them.
+        shrunk = z[None] if f.cells(x) is None else z / probes_around(f, x, self.mu * z)[1]
+        slopes_times_directions = (slopes[:, p, None] * shrunk[:, p] for p in range(len(z)))
         return f.inside(x - self.eta * sum(slopes_times_directions) / len(z))
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
@@ -167,7 +175,8 @@ class DeComFL(SyncAlgorithm):
     def _slopes_along(self, z: torch.Tensor, x: torch.Tensor, f: Oracle, rng: Draws) -> torch.Tensor:
         """Return the forward differences `[rows, P]` at x along the directions `z [P, dim]`. Failed ones are 0."""
         # Each client evaluates its x, followed by one nearby point for each direction: [rows, 1 + P, dim].
-        points = torch.cat([x[:, None], x[:, None] + self.mu * z], dim=1)
+        probes, _ = probes_around(f, x, self.mu * z)
+        points = torch.cat([x[:, None], probes], dim=1)
         values = f.own(f.query(points, batch=f.sample(self.batch, rng)))
         at_x, ahead = values[:, :1], values[:, 1:]
         return ((ahead - at_x) / self.mu).nan_to_num(0.0).to(x)

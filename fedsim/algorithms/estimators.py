@@ -27,7 +27,8 @@ class FiniteDifferences:
             as the FZooS code does. Its mean is the gradient divided by dim.
         directions: number of directions, Q. By default it is 20, or dim if there are fewer than 20 coordinate or
             orthonormal directions.
-        smoothing: distance between the points of a difference, in units of x (lambda in the paper).
+        smoothing: distance between the points of a difference, in units of x (lambda in the paper). In the
+            coordinates of `problem.integer`, it reaches at least the next whole number.
     """
 
     kind: Literal["gaussian", "sphere", "coordinate", "orthonormal"]
@@ -68,20 +69,21 @@ class FiniteDifferences:
             with_default_number = self.resolve(dim)
             return with_default_number(f, x, rng, purpose, batch)
         u = self.along(rng, purpose, dim)  # [rows, Q, dim]
+        if self.kind == "coordinate" and (cells := f.cells(x)):
+            # Forward differences alone would push x out of the best whole number, and could never leave the largest.
+            is_backward = rng.uniform(f"{purpose}: sides", dim, dtype=torch.float64) < 0.5
+            u = torch.where((is_backward & (cells.widths > 0))[:, None], -u, u)
+        centre = x.double()
+        probes, stretch = probes_around(f, centre, self.smoothing * u)
         # `inside` moves points into the problem's box, so differences across its boundary are smaller than the slope.
-        values = f.query(f.inside(self._query_points(x, u)), batch=batch)  # [rows, 1 + Q]
+        values = f.query(f.inside(torch.cat([centre[:, None], probes], dim=1)), batch=batch)  # [rows, 1 + Q]
         at_x, ahead = values[:, :1], values[:, 1:]
 
         # The estimate is a weighted sum of the directions. Each weight is the slope along the direction, times
         # `scale / Q`. Directions of length 1 have `E u u^T = I / dim`, so they need the scale dim.
         scale = dim if self.kind in ("sphere", "coordinate") else 1
         weights = _without_failures((ahead - at_x) * (scale / (self.smoothing * self.directions)))  # [rows, Q]
-        return (weights[:, :, None] * u).sum(dim=1).to(x.dtype)
-
-    def _query_points(self, x: torch.Tensor, u: torch.Tensor) -> torch.Tensor:
-        """Return x, followed by a nearby point along each of the Q directions u: `[rows, 1 + Q, dim]` in float64."""
-        centre = x[:, None].double()
-        return torch.cat([centre, centre + self.smoothing * u], dim=1)
+        return (weights[:, :, None] * (u / stretch)).sum(dim=1).to(x.dtype)
 
     def along(self, rng: Draws, purpose: str, dim: int) -> torch.Tensor:
         """Draw random directions for each node, `[nodes, self.directions, dim]`."""
@@ -104,6 +106,18 @@ class FiniteDifferences:
         """
         coordinates = uniforms.sort(dim=1, stable=True).indices[:, : self.directions]
         return torch.nn.functional.one_hot(coordinates, uniforms.shape[1]).double()
+
+
+def probes_around(f: Oracle, x: torch.Tensor, offsets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | float]:
+    """Return the points `x + offsets` `[rows, Q, dim]`, with offsets that reach at least the next whole numbers.
+
+    The second result has the factors by which the offsets were stretched. A slope must be divided by them.
+    """
+    cells = f.cells(x)
+    if cells is None:
+        return x[:, None] + offsets, 1.0
+    stretch = torch.where(offsets == 0, 1.0, cells.widths[:, None] / offsets.abs()).clamp(min=1.0).to(x)
+    return cells.rounded[:, None].to(x) + stretch * offsets, stretch
 
 
 def _without_failures(weights: torch.Tensor) -> torch.Tensor:

@@ -16,9 +16,10 @@ from fedsim.algorithms.aggregation import Aggregating
 from fedsim.algorithms.estimators import Estimator, Exact, FiniteDifferences
 from fedsim.algorithms.federated import CommonRound, WithServer
 from fedsim.algorithms.optimisers import Adam, LocalOptimiser, fitted, refitted
+from fedsim.algorithms.participation import expected_number
 from fedsim.algorithms.robust import refuse_weights
 from fedsim.algorithms.steps import quality_constants
-from fedsim.api.algorithm import Constant, Oracle, Setting
+from fedsim.api.algorithm import Constant, Oracle, QueryCosts, Setting
 from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Count, NonNegativeFloat, Positive
 from fedsim.api.requests import Mean
@@ -68,10 +69,24 @@ class Federated(WithServer):
         This happens before validation, because `resolve` cannot distinguish a missing option from one that is set to
         its default.
         """
-        if cls.reference and isinstance(section, dict) and section.get("preset") == "reference_code":
+        if isinstance(section, dict) and (options := cls._options_of_preset(section.get("preset"))):
             # The preset is switched off, so that `resolve` does not apply it a second time.
-            return {**cls.reference, **section, "preset": "default"}
+            return {**options, **section, "preset": "default"}
         return section
+
+    @classmethod
+    def _options_of_preset(cls, preset: object) -> Mapping[str, Any]:
+        """Return the options that a value of `preset` sets."""
+        return cls.reference if preset == "reference_code" else {}
+
+    def _unset_options_of_preset(self) -> dict[str, Any]:
+        """Return the options that a method from Python still needs from its preset. One from a scenario has them."""
+        options = self._options_of_preset(self.preset)
+        if not options:
+            return {}
+        values = field_values(self)
+        at_default = {option.name for option in fields(self) if option.init and values[option.name] == option.default}
+        return {name: value for name, value in options.items() if name in at_default}
 
     def resolve(self, setting: Setting) -> Self:
         """Check the clients' weights and the precision, and apply the preset."""
@@ -92,13 +107,11 @@ class Federated(WithServer):
                 f"algorithm.participants: got {self.participants}, but {n_weightless} clients have the weight 0, "
                 f"and these alone have no mean. Use at least {n_weightless + 1}"
             )
+        options = self._unset_options_of_preset()
+        return resolved.derived(**options) if options else resolved
 
-        # A method that is created in Python gets the values of its preset here. One from a scenario has them already.
-        if self.preset != "reference_code":
-            return resolved
-        values = field_values(self)
-        at_default = {option.name for option in fields(self) if option.init and values[option.name] == option.default}
-        return resolved.derived(**{name: value for name, value in self.reference.items() if name in at_default})
+    def _n_participants(self, setting: Setting) -> float:
+        return expected_number(self.participants, setting.n - self._n_unseen)
 
     @property
     def _weights_of_training_clients(self) -> list[float]:
@@ -259,17 +272,11 @@ class WithLocalSteps(CommonRound, Federated):
             constants += quality_constants(self.compress.quality(self._compressed_sizes))
 
         n_local = float(self.gradients(setting.records).mean())
-        per_gradient = self.estimator.queries
-        if not per_gradient:
+        if not self.estimator.queries:
             terms = {"local steps, mean over clients": n_local, "1 at the server's point": self.extra}
             constants += _cost_constants("gradients", terms)
         # Even with exact gradients, `repeat_query` and `safeguard` make queries.
-        for_safeguard = {"2 for the safeguard": 2 if self.safeguard else 0}
-        terms = {
-            f"{per_gradient} for every gradient": per_gradient * (n_local + self.extra),
-            "1 repeated": 1 if self.repeat_query else 0,
-        }
-        constants += _cost_constants("queries", terms | for_safeguard)
+        constants += _cost_constants("queries", self._queries_by_purpose(n_local))
 
         # The length of a compressed message is no count of numbers.
         if not isinstance(self.compress, Compressor):
@@ -280,9 +287,27 @@ class WithLocalSteps(CommonRound, Federated):
                 parameters: self.vectors * (problem.dim - problem.local_dim),
                 "running statistics": problem.buffers - problem.local_buffers if self.vectors else 0,
                 self.scalars_are: self.scalars,
+                "2 for the safeguard": 2 if self.safeguard else 0,
             }
-            constants += _cost_constants("numbers sent", terms | for_safeguard)
+            constants += _cost_constants("numbers sent", terms)
         return tuple(constants)
+
+    def _queries_by_purpose(self, n_local_gradients: float) -> dict[str, float]:
+        """Return the queries of one client in one round."""
+        per_gradient = self.estimator.queries
+        return {
+            f"{per_gradient} for every gradient": per_gradient * (n_local_gradients + self.extra),
+            "1 repeated": 1 if self.repeat_query else 0,
+            "2 for the safeguard": 2 if self.safeguard else 0,
+        }
+
+    def _query_costs(self, setting: Setting) -> QueryCosts | None:
+        if not self.uses_values:
+            return None
+        per_round = sum(self._queries_by_purpose(float(self.gradients(setting.records).mean())).values())
+        steps = "algorithm.local_steps or " if self.local_steps > 1 else ""
+        remedy = f"lower {steps}algorithm.estimator.directions"
+        return QueryCosts(per_round, self._n_participants(setting), remedy=remedy)
 
     @property
     def _compressed_sizes(self) -> tuple[int, ...]:

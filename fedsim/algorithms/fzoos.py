@@ -11,8 +11,8 @@ import torch
 from pydantic import Field
 
 from fedsim.algorithms.federated_options import ADAM, Federated
-from fedsim.algorithms.optimisers import Optimiser
-from fedsim.api.algorithm import Constant, Draws, Oracle, Setting
+from fedsim.algorithms.optimisers import Adam, Optimiser
+from fedsim.api.algorithm import Constant, Draws, Oracle, QueryCosts, Setting
 from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Count, NonNegativeFloat, NonNegativeInt, Positive
 from fedsim.api.requests import Mean, Rows, Shared, Sum
@@ -25,6 +25,18 @@ from fedsim.surrogate.kernels import Kernel, Name
 from fedsim.surrogate.length_scale import N_LENGTH_SCALES, most_likely_scale
 
 Scale = Annotated[float, Field(ge=1e-50, le=1e50)]  # the fourth power must not overflow or become 0
+# The options of `preset: few_queries`, which `benchmarks/black_boxes.py` measures.
+FEW_QUERIES: Mapping[str, Any] = {
+    "local_steps": 3,
+    "active": 0,
+    "initial": 6,
+    "server_active": 3,
+    "features": 200,
+    "radius": 0.05,
+    "gamma": 1.0,
+    "optimiser": Adam("adam", 0.05),
+    "safeguard": True,
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -134,6 +146,7 @@ class FZooS(Federated):
         "repeat_query": True,
     }
 
+    preset: Literal["default", "reference_code", "few_queries"] = "default"  # pyright: ignore
     optimiser: Optimiser = ADAM
     gamma: NonNegativeFloat | Literal["1/t", "theory", "learned"] = "1/t"
     heterogeneity: Positive | None = None
@@ -390,6 +403,8 @@ class FZooS(Federated):
         `radius` is half the width of a cube: one number, or `[rows, 1]`. `purpose` names the random numbers.
         """
         rows, dim = centre.shape
+        if cells := f.cells(centre):  # The cube must reach the next whole numbers.
+            radius = cells.widths.maximum(torch.as_tensor(radius, dtype=torch.float64)).repeat(1, n_points)
         offsets = (2.0 * rng.uniform(purpose, n_points * dim, dtype=torch.float64) - 1.0) * radius
         points = centre[:, None] + offsets.view(rows, n_points, dim)
         return f.inside(points) if self.clip else points
@@ -399,6 +414,12 @@ class FZooS(Federated):
 
     def _new_history(self, points: torch.Tensor, values: torch.Tensor, count: int) -> History:
         return History(points, values, count, self.window, self.noise, self.noise_level)
+
+    @classmethod
+    def _options_of_preset(cls, preset: object) -> Mapping[str, Any]:
+        if preset != "few_queries":
+            return super()._options_of_preset(preset)
+        return {name: value for name, value in FEW_QUERIES.items() if name not in cls.lacks}
 
     def resolve(self, setting: Setting) -> Self:
         """Apply the preset. Raise an error for options that contradict each other."""
@@ -428,6 +449,14 @@ class FZooS(Federated):
         # The server's point itself is only queried together with points near it.
         at_server = 1 + self.server_active if self.server_active else 0
         return in_local_steps + at_server + int(self.repeat_query)
+
+    def _query_costs(self, setting: Setting) -> QueryCosts:
+        per_round = self.per_round + 2 * self.safeguard
+        remedy = "lower algorithm.local_steps and algorithm.server_active"
+        if self.active > FEW_QUERIES["active"]:
+            remedy = "set algorithm.preset: few_queries"
+        at_start = (self.initial + (not self.repeat_query)) * setting.n
+        return QueryCosts(per_round, self._n_participants(setting), remedy, at_start)
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         noise = setting.problem.noise

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Literal, Self
 
 import numpy as np
 import torch
@@ -15,6 +15,7 @@ from fedsim.algorithms.fedzo import FedZO
 from fedsim.algorithms.fzoos import FZooS, FZooSState, Scale
 from fedsim.algorithms.mixings import count_mixings, many_mixings_notes, mixed
 from fedsim.api.algorithm import Auto, Constant, Draws, Oracle, Provenance, Setting, SyncAlgorithm
+from fedsim.api.frozen import ADDED_LATER
 from fedsim.api.ranges import Count
 from fedsim.api.requests import Rows
 from fedsim.api.traits import Traits
@@ -116,6 +117,7 @@ class FZooSGossip(WithoutServer, FZooS):
             mean change by the mixing, or `radius` if there is none.
         server_active: number of additional queries around a node's mixed point. With 0, a node sends its point and its
             tracker in one message.
+        preset: `few_queries` works as in `fzoos`, but without the safeguard, which needs a server.
 
     The other options work as in `fzoos`.
 
@@ -126,9 +128,12 @@ class FZooSGossip(WithoutServer, FZooS):
     kind: ClassVar[str] = "fzoos_gossip"
     traits: ClassVar[Traits | None] = Traits("K (dim + M + 16)", exact=False, assumes="black box", changing=True)
     paper: ClassVar[str] = "Shu, Lin, Dai & Low, arXiv 2308.04077"
-    lacks: ClassVar[Mapping[str, str]] = {**FZooS.lacks, **_OPTIONS_OF_SERVER}
+    lacks: ClassVar[Mapping[str, str]] = {
+        name: reason for name, reason in {**FZooS.lacks, **_OPTIONS_OF_SERVER}.items() if name != "preset"
+    }
     reference: ClassVar[dict[str, Any]] = {}
 
+    preset: Literal["default", "few_queries"] = field(default="default", metadata=ADDED_LATER)  # pyright: ignore
     feature_scale: Scale = 1.0
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> FZooSState:

@@ -8,7 +8,8 @@ from typing import ClassVar, Self
 import torch
 
 from fedsim import InputError, Mean, Rows, Sampling, StepSize, SyncAlgorithm
-from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
+from fedsim.algorithms.estimators import probes_around
+from fedsim.api.algorithm import Draws, Oracle, Provenance, QueryCosts, Setting
 from fedsim.api.ranges import Count
 
 
@@ -79,6 +80,9 @@ class ZORankSGD(SyncAlgorithm):
         setting.require(self.called, *needs)
         return super().resolve(setting)
 
+    def _query_costs(self, setting: Setting) -> QueryCosts:
+        return QueryCosts(self.m, setting.n, remedy="lower algorithm.m")
+
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
         return State(x0)
 
@@ -93,7 +97,8 @@ class ZORankSGD(SyncAlgorithm):
         n_points = self.m
         n_rows, dim = x.shape
         directions = rng.normal("directions", n_points * dim).view(n_rows, n_points, -1).to(x)
-        ranks = f.rank(x[:, None] + self.mu * directions, best=self.k, batch=f.sample(self.batch, rng))
+        points, _ = probes_around(f, x, self.mu * directions)
+        ranks = f.rank(points, best=self.k, batch=f.sample(self.batch, rng))
         weights = _weights_of_directions(ranks, like=directions)  # `[rows, points]`
         g = torch.zeros_like(x)
         for j in range(n_points):

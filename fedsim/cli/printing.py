@@ -100,6 +100,15 @@ def print_result(
     print("\n".join(lines_below))
 
 
+def _point_as_text(point: Any, facts: dict[str, Any]) -> str:
+    """Return the point of a black box, with the names and the whole numbers that the problem's facts declare."""
+    integer = facts.get("integer") or ()
+    texts = [f"{value:.0f}" if j in integer else f"{value:.6g}" for j, value in enumerate(point)]
+    if len(names := facts.get("names") or ()) == len(texts):
+        texts = [f"{name} = {text}" for name, text in zip(names, texts, strict=True)]
+    return f"[{few(texts, MOST_COORDINATES)}]"
+
+
 def _result_lines(run: Any) -> Iterator[tuple[str, str]]:
     """Yield labels and texts: the main metrics of a run from start to end, a black box's point, and the main costs."""
     from fedsim.results.comparison.choices import default_costs, default_metric, has_spent
@@ -119,7 +128,7 @@ def _result_lines(run: Any) -> Iterator[tuple[str, str]]:
         with suppress(InputError):  # The run has not kept its model.
             point = run.model()
             if getattr(point, "ndim", None) == 1:
-                yield "point", f"[{few((f'{value:.6g}' for value in point), MOST_COORDINATES)}]"
+                yield "point", _point_as_text(point, run.facts.get("problem") or {})
 
     costs = dict.fromkeys([*CLOCKS, *default_costs([run]), "bytes", "epsilon", "wall_seconds"])
     if spent := [f"{name} {as_text(name, run.last(name))}" for name in costs if has_spent(run, name)]:

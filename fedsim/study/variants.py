@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 T = TypeVar("T")
+FEW_ROUNDS = 5  # A budget of queries that allows fewer rounds gets a note.
 NOTE_ON_CLIENT_TIME = (
     "cluster: a call of algorithm.client lasts as long as one gradient over the samples that it returns, for any"
     " number of steps. Consider this when you compare cluster_seconds"
@@ -213,6 +215,7 @@ def notes(prepared: Prepared) -> list[str]:
         *notes_on_pairs(prepared),
         *notes_on_numbers(prepared),
         *prepared.algorithm.notes(prepared.setting),
+        *_notes_on_query_budget(prepared),
         *notes_on_start(prepared),
         *notes_on_channel(prepared),
         *pacing_notes(prepared),
@@ -256,6 +259,24 @@ def notes_at_start(prepared: Prepared, progress: Progress | None = None) -> list
     if prepared.scenario.start.get("kind", "zeros") == "zeros" and prepared.problem.kind == "module":
         lines.append("start: hidden layers cannot be trained from zeros. Use start: {kind: problem}")
     return list(dict.fromkeys(lines))
+
+
+def _notes_on_query_budget(p: Prepared) -> list[str]:
+    """Return a note if `stop.queries` ends a gradient-free method within its first rounds, and before its horizon."""
+    budget = (p.scenario.stop or {}).get("queries")
+    if budget is None or (costs := p.algorithm._query_costs(p.setting)) is None:
+        return []
+    of_round = costs.per_round * costs.participants
+    n_rounds = int(max(0, budget - costs.at_start) // of_round)
+    if n_rounds >= min(FEW_ROUNDS, p.scenario.horizon):
+        return []
+    allowed = {0: "no complete round", 1: "only 1 round"}.get(n_rounds, f"only {n_rounds} rounds")
+    of_start = f", after {costs.at_start:g} at the start" if costs.at_start else ""
+    return [
+        f"stop.queries: {budget:g} queries of all clients together allow {allowed} of {p.algorithm.called}. A round"
+        f" takes {costs.per_round:g} from each participant and {of_round:g} in total{of_start}. Raise stop.queries to"
+        f" at least {math.ceil(costs.at_start + FEW_ROUNDS * of_round)}, or {costs.remedy}"
+    ]
 
 
 def _notes_on_spellings(p: Prepared) -> list[str]:

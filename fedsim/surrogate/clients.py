@@ -82,6 +82,9 @@ class Clients:
         # The server's mean applies the clients' weights, so the surrogates model the clients' own losses.
         with self._f.own_losses():
             values = self._f.own(self._f.query(points))
+        # With the points that were really evaluated, a surrogate sees a slope instead of stairs.
+        if cells := self._f.cells(points):
+            points = cells.rounded
         for row, history in enumerate(self.histories):
             history.add(points[row], values[row])
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import numpy as np
 import torch
 
 from fedsim.surrogate.kernels import Kernel, Name
@@ -87,8 +88,13 @@ class History:
         usable = self._indices_with_values()
         if count is None or len(usable) <= count:
             return usable
-        closest = self._squared_distances_to(x)[usable].sort(stable=True).indices[:count]
-        return usable[closest.sort().values]
+        squares = self._squared_distances_to(x).numpy()
+        if self._has_missing_values:
+            squares = squares[usable.numpy()]
+        # Sorting all queries would take most of the time of a long run. Ties and nan remain candidates.
+        candidates = np.flatnonzero(~(squares > np.partition(squares, count - 1)[count - 1]))
+        closest = candidates[squares[candidates].argsort(kind="stable")[:count]]
+        return usable[torch.from_numpy(np.sort(closest))]
 
     def _squared_distances_to(self, x: torch.Tensor) -> torch.Tensor:
         """Return those of all queries. A local step asks twice for one point, and only appends queries in between."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pickle
+import re
 import signal
 import subprocess
 import sys
@@ -16,6 +17,40 @@ is_command_line = False
 """Whether this process runs the `fedsim` command and nothing else, so that it may be copied (see `study/forks.py`)."""
 GROUP = subprocess.CREATE_NEW_PROCESS_GROUP if sys.platform == "win32" else 0
 """`creationflags` for Windows. Together with `start_new_session`, they keep Ctrl-C away from the child process."""
+
+# Each launcher sets one of these variables. A plain batch script of Slurm has none of them.
+_SIGNS_OF_LAUNCHER = (
+    "OMPI_COMM_WORLD_SIZE",
+    "PMI_SIZE",
+    "PMIX_RANK",
+    "MV2_COMM_WORLD_SIZE",
+    "TORCHELASTIC_RUN_ID",
+    "SLURM_STEP_NUM_TASKS",
+)
+# docs/reference/black-boxes.md lists these variables.
+_IDENTITY_OF_JOB = re.compile(
+    r"""
+    OMPI_(COMM_WORLD_.*|WORLD_.*|UNIVERSE_SIZE|NUM_APP_CTX|APP_CTX_NUM_PROCS|FIRST_RANKS|FILE_LOCATION|COMMAND|ARGV)
+    # Open MPI also passes some facts of its job in the form of settings.
+    | OMPI_MCA_(num_procs|initial_wdir|pmix|ess|ess_base_.*|orte_ess_.*|orte_.*_uri|orte_.*_session_dir)
+    | OMPI_MCA_orte_(launch|app_num|num_nodes|precondition_transports)
+    | (PMIX|PRTE)_(?!MCA_|.*PREFIX$|ALLOW_RUN_AS_ROOT).*
+    | PMI_.* | MV2_COMM_WORLD_.* | MPI_LOCALRANKID | MPI_LOCALNRANKS
+    | (LOCAL_|GROUP_|ROLE_)?(RANK|WORLD_SIZE) | ROLE_NAME | MASTER_(ADDR|PORT) | TORCHELASTIC_.*
+    | SLURM_(PROCID|LOCALID|NTASKS|NPROCS|STEP_NUM_TASKS)
+    """,
+    re.VERBOSE,
+)
+
+
+def environment_without_job() -> dict[str, str]:
+    """Return the environment for custom programs, without the variables that make them a rank of fedsim's job.
+
+    If no launcher has started fedsim, such variables are the user's own, and remain.
+    """
+    if not any(name in os.environ for name in _SIGNS_OF_LAUNCHER):
+        return dict(os.environ)
+    return {name: value for name, value in os.environ.items() if not _IDENTITY_OF_JOB.fullmatch(name)}
 
 
 class Process(Protocol):
@@ -77,7 +112,7 @@ class Child:
             [sys.executable, "-c", code],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            env={**os.environ, **paths},
+            env={**environment_without_job(), **paths},
             start_new_session=True,
             creationflags=GROUP,
         )

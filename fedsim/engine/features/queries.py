@@ -7,7 +7,7 @@ undone.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from copy import copy
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
@@ -253,6 +253,30 @@ class FunctionValues(Feature):
         if not self.asked.any():
             return {}
         return {"queries_per_client": self.asked.tolist()}
+
+    def notes(self) -> Sequence[str]:
+        """Return a note if no client's value has changed until the end of the first round. All ranks call this."""
+        if not self.asked.any():
+            return ()
+        assert self._run is not None
+        n_flat = n_changing = 0
+        for oracle in self._run.oracles:
+            log = self.of(oracle).log
+            for node in oracle.nodes.tolist():
+                values = np.concatenate([[], *(call.values for call in log.get(node, ()) if call.round <= 0)])
+                values = values[np.isfinite(values)]
+                if len(values) > 1:
+                    is_flat = values.min() == values.max()
+                    n_flat += is_flat
+                    n_changing += not is_flat
+        n_flat, n_changing = self._run.total(np.array([n_flat, n_changing], np.int64))
+        if n_changing or not n_flat:
+            return ()
+        return (
+            "no client's value changed in the first round, so the method saw no slope. If your function rounds"
+            " coordinates, list them in problem.integer. Otherwise, use another start or wider probes"
+            " (algorithm.radius, estimator.smoothing or mu)",
+        )
 
     def save(self) -> Mapping[str, NDArray]:
         """Return each node's number of queries (`asked`) and the log, for a checkpoint.

@@ -74,8 +74,12 @@ class BlackBox(Problem):
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
         """Return `f_node` at `points [count, dim]` of the unit cube: float64 `[count]`."""
 
+    @torch.enable_grad()  # Custom code may train a model.
     def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:
-        """Return `f_i(points[i, j])`, `[rows, count]`, with nan for failed evaluations."""
+        """Return `f_i(points[i, j])`, `[rows, count]`, with nan for failed evaluations.
+
+        The values are only differentiable if the points require a gradient.
+        """
         feasible_points = self.inside(points.double())
         if comes_with_fedsim(self):
             return torch.stack([self._values_or_nan(feasible_points[row], int(node)) for row, node in enumerate(nodes)])
@@ -109,7 +113,8 @@ class BlackBox(Problem):
         Raises:
             RunError: the function of a client has failed many times and never returned a value.
         """
-        values = self.values(points, nodes)
+        points = points.detach()
+        values = self.values(points, nodes).detach()
         # Only a nan at a finite point is a failure. Other points come from a diverging method, not a broken function.
         is_finite_point = points.isfinite().all(dim=2)
         n_failed_attempts = self._retry_failures_in_place(values, points, nodes, is_finite_point)  # updates `values`
@@ -167,7 +172,7 @@ class BlackBox(Problem):
             # `self.values` takes its seeds from this attribute. `answers` resets it after the last retry.
             self._seeds = query_seeds[:, None] + np.uint64(seed_offset)
         one_point_per_row = points[:, None]
-        return self.values(one_point_per_row, nodes)[:, 0]
+        return self.values(one_point_per_row, nodes)[:, 0].detach()
 
     def _add_to_client_totals(self, has_failed: torch.Tensor, nodes: Nodes) -> None:
         """Add the failed evaluations `has_failed [rows, count]` to the totals of these clients."""
@@ -188,7 +193,10 @@ class BlackBox(Problem):
     def _values_or_nan(self, points: torch.Tensor, node: int) -> torch.Tensor:
         """Return a client's values at `points [count, dim]`. A failure gives nan and sets `reason`."""
         try:
-            values = self.evaluate(points, node)
+            if points.requires_grad:
+                values = self.evaluate(points, node)
+            else:  # Custom code may differentiate its own argument, and return a part of its graph.
+                values = self.evaluate(points.detach(), node).detach()
         except Exception as error:
             if len(points) > 1:  # evaluate the points separately, so that one failure does not affect the others
                 return torch.cat([self._values_or_nan(point[None], node) for point in points])
@@ -199,10 +207,9 @@ class BlackBox(Problem):
         return torch.where(values.isfinite(), values, torch.nan)
 
     def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
-        with torch.no_grad():
-            one_point_per_node = x.expand(len(nodes), -1)[:, None]
-            values, _n_failed = self.answers(one_point_per_node, nodes)
-            return values[:, 0]
+        one_point_per_node = x.expand(len(nodes), -1)[:, None]
+        values, _n_failed = self.answers(one_point_per_node, nodes)
+        return values[:, 0]
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
         """Return `grad f_i(x_i)`, `[rows, dim]`, by automatic differentiation. It needs `has_gradient`."""

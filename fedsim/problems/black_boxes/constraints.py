@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 from pydantic import Field
 
@@ -17,25 +18,46 @@ from fedsim.errors import InputError, RunError
 from fedsim.system.generators import seed_at, seed_global_generators, seeded
 
 Reals = NDArray[np.float64]
+Mask = NDArray[np.bool_]
 ROUNDING = 1e-12  # allowed violation of a constraint, relative to the width of the box
 
 
 class Box:
-    """Map between the user's box and the unit cube, `x = low + width z`. All arrays are `[dim]`."""
+    """Map between the user's box and the unit cube. All arrays are `[dim]`.
 
-    def __init__(self, low: Reals, high: Reals) -> None:
+    It is `x = low + width z`. In the coordinates of the mask `log`, the logarithm of x is linear in z. In those of
+    `integer`, x is rounded. Their ranges gain half a unit at both ends, so that the bounds get whole cells of the cube.
+    """
+
+    def __init__(self, low: Reals, high: Reals, log: Mask, integer: Mask) -> None:
         self.low = low
         self.high = high
-        self.width = high - low
+        self.log = log
+        self.integer = integer
+        self._origin = self._scaled(low - 0.5 * integer)
+        self.width = self._scaled(high + 0.5 * integer) - self._origin
+
+    def _scaled(self, x: Reals) -> Reals:
+        return np.log(x, out=np.array(x, dtype=np.float64), where=self.log)
 
     def to_user_units(self, z: Reals) -> Reals:
         """Return points `[..., dim]` in the user's units."""
+        x = self._origin + self.width * z
+        np.exp(x, out=x, where=self.log)
+        np.add(np.rint(x), 0.0, out=x, where=self.integer)  # The sum turns -0 into 0.
         # Rounding could put a point on the border of the cube outside of the box.
-        return np.clip(self.low + self.width * z, self.low, self.high)
+        return np.clip(x, self.low, self.high)
 
     def to_unit_cube(self, x: Reals) -> Reals:
         """Return the same points in coordinates of the unit cube."""
-        return (x - self.low) / self.width
+        return (self._scaled(x) - self._origin) / self.width
+
+    def cells(self, z: Reals) -> tuple[Reals, Reals]:
+        """Return points of the cube after rounding, and the widths of their cells, which are 0 without `integer`."""
+        x = self.to_user_units(z.clip(0.0, 1.0))
+        half = 0.5 * self.integer
+        widths = self.to_unit_cube(x + half) - self.to_unit_cube(x - half)
+        return np.where(self.integer, self.to_unit_cube(x), z), widths
 
 
 @dataclass(frozen=True)
@@ -63,6 +85,11 @@ class Linear:
                 f" {len(self.upper)}; a row of dim = {dim} numbers and an upper bound for each constraint are needed"
             )
         matrix = np.array(self.matrix)
+        if matrix[:, box.log | box.integer].any():
+            raise InputError(
+                "problem.constraints: linear constraints cannot involve coordinates in log or integer. Use kind:"
+                " projection, or return nan for infeasible points"
+            )
         # Substitute `x = low + width z`, with z in the unit cube.
         return Polytope(matrix * box.width, np.array(self.upper) - matrix @ box.low)
 
@@ -129,6 +156,8 @@ class Polytope:
 class Projection:
     """Custom function `project(x) -> x` that returns a feasible point. x is float64 `[dim]`, in your units.
 
+    In the coordinates of `integer`, it gets whole numbers and must return whole numbers.
+
     Attributes:
         function: `file.py:name` for a file in the scenario's folder, or `package.module:name` for a module that is
             installed or in this folder.
@@ -154,21 +183,31 @@ class OwnProjection:
 
     def __call__(self, points: Reals) -> Reals:
         """Project points `[count, dim]` of the unit cube. The user's function gets them in the user's units."""
-        with seeded():  # restores the global random generators, which `_project` seeds for each point
+        box = self._box
+        # `seeded` restores the global random generators, which `_project` seeds for each point.
+        with seeded(), torch.enable_grad():
             if not len(points):
                 return points
             projected_in_cube = []
-            for x in self._box.to_user_units(points):
-                projected = self._project(x)
-                projected_in_cube.append(self._box.to_unit_cube(projected).clip(0.0, 1.0))
+            for z, x in zip(points, box.to_user_units(points), strict=True):
+                projected = self._project(x).clip(box.low, box.high)
+                # An unchanged whole number keeps its place in its cell, or small steps could never add up. The way
+                # back from a logarithm would change the last digits.
+                stays = (box.integer | box.log) & (projected == x)
+                projected_in_cube.append(np.where(stays, z, box.to_unit_cube(projected).clip(0.0, 1.0)))
             return np.stack(projected_in_cube)
 
     def _project(self, x: Reals) -> Reals:
         """Call the user's projection at x, and return the checked result. Both are in the user's units."""
         seed_global_generators(seed_at(x))  # so that a random projection is reproducible
-        projected = np.asarray(self._function(x.copy()), dtype=np.float64)
+        answer = self._function(x.copy())
+        projected = np.asarray(answer.detach().cpu() if torch.is_tensor(answer) else answer, dtype=np.float64)
         if projected.shape != x.shape or not np.isfinite(projected).all():
             raise RunError(f"{self._name} returned {projected!r} for x = {x!r}. Return {len(x)} finite numbers")
+        if (projected[self._box.integer] % 1).any():  # Rounding it here could leave the feasible set.
+            raise RunError(
+                f"{self._name} returned {projected!r} for x = {x!r}. Return whole numbers for problem.integer"
+            )
         return projected
 
 

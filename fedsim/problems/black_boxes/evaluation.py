@@ -6,14 +6,13 @@ This module does not import torch. A process that evaluates a function therefore
 from __future__ import annotations
 
 import math
-import os
 import pickle
 import shlex
 import shutil
 import subprocess
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -25,7 +24,7 @@ from fedsim.components import registry
 from fedsim.errors import own_line
 from fedsim.system.generators import seed_global_generators
 from fedsim.system.named_arguments import keywords, requested
-from fedsim.system.processes import GROUP, Child, end, pipes_to_parent, send
+from fedsim.system.processes import GROUP, Child, end, environment_without_job, pipes_to_parent, send
 
 Point = NDArray[np.float64]
 OFFERED = ("rng", "round")  # A function may name these after the point and the node.
@@ -215,19 +214,22 @@ class Command:
         words: the words of the command. `{node}` stands for the number of the client.
         folder: working directory of the command.
         timeout: time limit in seconds, or None. fedsim then ends the command and all processes that it has started.
+        integer: numbers of the coordinates that the command reads without a decimal point.
     """
 
-    def __init__(self, words: list[str], folder: Path, timeout: float | None) -> None:
+    def __init__(self, words: list[str], folder: Path, timeout: float | None, integer: Collection[int] = ()) -> None:
         self._words = words
         self._folder = folder
         self._timeout = timeout
+        self._integer = frozenset(integer)
         self._running: set[subprocess.Popen[str]] = set()
 
     def __call__(self, x: Point, node: int, seed: int, round: int = 0) -> float:
         """Return the number in the last line of the command's output."""
         command = [word.replace("{node}", str(node)) for word in self._words]
         command_line = shlex.join(command)
-        point_as_text = "".join(f"{coordinate!r}\n" for coordinate in x.tolist())
+        lines = [f"{value:.0f}\n" if j in self._integer else f"{value!r}\n" for j, value in enumerate(x.tolist())]
+        point_as_text = "".join(lines)
         try:
             exit_code, output, errors = self._run_command(command, point_as_text, seed % 2**32)
         except subprocess.TimeoutExpired:
@@ -268,7 +270,7 @@ class Command:
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             cwd=self._folder,
-            env={**os.environ, "FEDSIM_SEED": str(seed)},
+            env={**environment_without_job(), "FEDSIM_SEED": str(seed)},
             text=True,
             errors="replace",
             start_new_session=True,

@@ -16,13 +16,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.problem import Nodes
+from fedsim.api.frozen import ADDED_LATER
+from fedsim.api.problem import Cells, Nodes
 from fedsim.api.ranges import Count, NonNegativeFloat, Positive
 from fedsim.components.mistakes import MISSING
 from fedsim.components.trust import refuse_code
-from fedsim.errors import InputError, refusal
+from fedsim.errors import InputError, did_you_mean, few, refusal
 from fedsim.problems.black_boxes.base import BlackBox, Failures
-from fedsim.problems.black_boxes.constraints import Box, Constraints, import_user_function
+from fedsim.problems.black_boxes.constraints import Box, Constraints, Mask, import_user_function
 from fedsim.problems.black_boxes.evaluation import (
     OFFERED,
     Command,
@@ -40,6 +41,7 @@ from fedsim.system.moment import current_moment
 from fedsim.system.named_arguments import notes_on_defaults, requested
 
 N_SHOWN_COORDINATES = 10  # number of coordinates of a point that error messages show
+WIDE_RANGE = 1000  # From this ratio of positive bounds on, a linear coordinate gets a note.
 SCRIPTS = (".py", ".sh", ".R", ".jl", ".m", ".pl")  # a first argument with such an ending is a script
 
 
@@ -60,12 +62,16 @@ class OwnParameters(Parameters):
     """Common options of functions and commands.
 
     Attributes:
-        dim: length of x. By default, it is that of the lists in `lower`, `upper` or `start`.
+        dim: length of x. By default, it is that of the lists in `lower`, `upper`, `start` or `names`.
         lower: lower bounds of x, in your units: one number for all coordinates, or a list `[dim]`.
         upper: upper bounds of x, in the same form.
+        names: names of the coordinates, for the printed point and the metrics `x.NAME`. By default, they are numbered
+            from 0.
+        log: names or numbers of the coordinates that are searched on a logarithmic scale. They need positive bounds.
+        integer: names or numbers of the coordinates that are whole numbers. They need whole bounds.
         constraints: further constraints on x, by default none. `{kind: linear, matrix, upper}` requires
             `matrix x <= upper`. `{kind: projection, function}` uses a custom projection `project(x) -> x`.
-        start: initial point, in your units. The default is the centre of the box.
+        start: initial point, in your units. The default is the centre of the box, on the scale of the search.
         workers: number of simultaneous evaluations in each process of the run.
         noise: standard deviation of the noise that is added to every queried value.
         failures: `{retries, penalty, timeout}`, for evaluations that raise an error, crash, take more than `timeout`
@@ -76,6 +82,9 @@ class OwnParameters(Parameters):
     dim: Count | None = None
     lower: float | list[float] = 0.0
     upper: float | list[float] = 1.0
+    names: list[str] | None = field(default=None, metadata=ADDED_LATER)
+    log: list[str | int] | None = field(default=None, metadata=ADDED_LATER)
+    integer: list[str | int] | None = field(default=None, metadata=ADDED_LATER)
     constraints: Constraints | None = None
     start: list[float] | None = None
     workers: Count = 1
@@ -89,8 +98,28 @@ class OwnParameters(Parameters):
     @property
     def n_coordinates(self) -> int:
         """The length of x, or 0 if no key tells it."""
-        lengths = [len(values) for values in (self.lower, self.upper, self.start) if isinstance(values, list)]
+        lists = self.lower, self.upper, self.start, self.names
+        lengths = [len(values) for values in lists if isinstance(values, list)]
         return self.dim or max(lengths, default=0)
+
+    @property
+    def labels(self) -> list[str]:
+        """The names of the coordinates, or else their numbers."""
+        return self.names or [str(j) for j in range(self.n_coordinates)]
+
+    def mask_of(self, key: str) -> Mask:
+        """Return the coordinates `[dim]` that the key `log` or `integer` lists."""
+        mask = np.zeros(self.n_coordinates, dtype=bool)
+        names = self.names or []
+        for entry in getattr(self, key) or ():
+            position = names.index(entry) if entry in names else entry
+            if position not in range(len(mask)):
+                raise InputError(
+                    f"problem.{key}: got {entry!r}, which is no coordinate{did_you_mean(str(entry), names)}. Use"
+                    f" entries of problem.names, or numbers from 0 to {len(mask) - 1}"
+                )
+            mask[position] = True
+        return mask
 
 
 @dataclass(frozen=True)
@@ -142,7 +171,7 @@ class CommandParameters(OwnParameters):
                 "problem.command: it is empty. Give the command to run, such as: python simulate.py {node}"
             )
         _refuse_what_cannot_start(words, base)
-        evaluate = Command(words, base, self.failures.timeout)
+        evaluate = Command(words, base, self.failures.timeout, np.flatnonzero(self.mask_of("integer")).tolist())
         return OwnBlackBox(self, n, base, evaluate, {"command": self.command})
 
 
@@ -236,10 +265,24 @@ class OwnBlackBox(BlackBox):
         self._evaluate = evaluate
         self._code_facts = code_facts
         self.failures = p.failures
+        self._check_names(p.names)
         self._user_box = self._checked_box(p)
+        self.notes = (*self.notes, *self._notes_on_wide_ranges())
         self._project_onto_constraints = None if p.constraints is None else p.constraints.within(self._user_box, base)
         self._start = torch.from_numpy(self._start_in_unit_cube(p.start))
         self._pool: ThreadPoolExecutor | None = None
+
+    def _check_names(self, names: list[str] | None) -> None:
+        if names is None:
+            return
+        if len(names) != self.dim or len(set(names)) != self.dim:
+            raise InputError(f"problem.names: got [{few(names)}] for dim = {self.dim}. Give {self.dim} different names")
+        for name in names:
+            # A name becomes part of a metric's name, as in the patterns of `record` or the target `x.NAME=1`.
+            if not re.fullmatch(r"[^\W\d][\w.-]*", name):
+                raise InputError(
+                    f"problem.names: got {name!r}. Start with a letter, and use only letters, digits, '_', '-' and '.'"
+                )
 
     def _checked_box(self, p: OwnParameters) -> Box:
         """Return the user's box. Each upper bound must be above its lower bound."""
@@ -250,7 +293,29 @@ class OwnBlackBox(BlackBox):
             raise InputError(
                 f"problem.upper: got {high[where]:g} at coordinate {where}, which is not above lower = {low[where]:g}"
             )
-        return Box(low, high)
+        log = p.mask_of("log")
+        integer = p.mask_of("integer")
+        for key, is_invalid, needed in (
+            ("log", log & (low <= 0), "positive bounds"),
+            ("integer", integer & ((low != np.rint(low)) | (high != np.rint(high))), "whole numbers as bounds"),
+        ):
+            if is_invalid.any():
+                j = int(is_invalid.argmax())
+                raise InputError(
+                    f"problem.{key}: coordinate {p.labels[j]} ranges from {low[j]:g} to {high[j]:g}. Give it {needed}"
+                )
+        return Box(low, high, log, integer)
+
+    def _notes_on_wide_ranges(self) -> list[str]:
+        box = self._user_box
+        is_wide = (box.low > 0) & (box.high >= WIDE_RANGE * box.low) & ~box.log
+        if self._p.log == [] or not is_wide.any():
+            return []
+        wide = few(self._p.labels[j] for j in np.flatnonzero(is_wide))
+        return [
+            f"problem.log: the ranges of [{wide}] span three decades or more, and linear steps will miss their small"
+            " values. Add these coordinates to problem.log"
+        ]
 
     def _coordinates(self, name: str, value: float | list[float]) -> NDArray[np.float64]:
         """Return the value of the key `name` as `[dim]` numbers. A single number applies to all coordinates."""
@@ -267,9 +332,13 @@ class OwnBlackBox(BlackBox):
         if start_in_user_units is None:
             centre = np.full(self.dim, 0.5)
             return self.inside(torch.from_numpy(centre)).numpy()
-        point = self._user_box.to_unit_cube(self._coordinates("start", start_in_user_units))
-        if not ((point >= 0) & (point <= 1)).all():
+        box = self._user_box
+        start = self._coordinates("start", start_in_user_units)
+        if not ((start >= box.low) & (start <= box.high)).all():
             raise InputError("problem.start: a coordinate is outside the bounds. Use values between lower and upper")
+        if (start[box.integer] % 1).any():
+            raise InputError(f"problem.start: got {_abbreviated(start)}. Use whole numbers for problem.integer")
+        point = box.to_unit_cube(start)
         projected = self.inside(torch.from_numpy(point)).numpy()
         tolerated_distance = 1e-9
         if np.abs(projected - point).max() > tolerated_distance:
@@ -286,12 +355,17 @@ class OwnBlackBox(BlackBox):
     def in_user_units(self, x: torch.Tensor) -> torch.Tensor:
         return torch.from_numpy(self.to_user_units(self.inside(x.double()).numpy()))
 
+    def _cells_of(self, x: torch.Tensor) -> Cells | None:
+        if not self._p.integer:
+            return None
+        return Cells(*map(torch.from_numpy, self._user_box.cells(x.double().numpy(force=True))))
+
     def inside(self, x: torch.Tensor) -> torch.Tensor:
         """Return the projection of the points `[..., dim]` onto the cube and the constraints."""
         clamped = super().inside(x)
         if self._project_onto_constraints is None:
             return clamped
-        moved = self._project_onto_constraints(clamped.double().reshape(-1, self.dim).numpy())
+        moved = self._project_onto_constraints(clamped.double().reshape(-1, self.dim).numpy(force=True))
         return torch.from_numpy(moved).to(x).view(x.shape)
 
     def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:
@@ -305,7 +379,7 @@ class OwnBlackBox(BlackBox):
     def _queries_for(self, points: torch.Tensor, nodes: Nodes) -> list[Query]:
         """Return a query for each of the points `[rows, count, dim]`, row by row."""
         feasible_points = self.inside(points.double())
-        points_in_user_units = self.to_user_units(feasible_points.numpy())
+        points_in_user_units = self.to_user_units(feasible_points.numpy(force=True))
         # A seed may be a hash of its point. It uses the projected point, because that is what the user's code gets.
         seeds = self.seeds_of(feasible_points, nodes).tolist()
         round_number = self._round()
@@ -331,7 +405,7 @@ class OwnBlackBox(BlackBox):
         # An evaluation may change the global random generators. Without an argument, `seeded` only restores them.
         restore_generators_afterwards = seeded()
         try:
-            with restore_generators_afterwards:
+            with restore_generators_afterwards, torch.enable_grad():
                 return list(map_in_order(self._run_query, queries))
         except BaseException:  # for example after Ctrl-C: end the remaining evaluations
             self._evaluate.stop()
@@ -350,9 +424,16 @@ class OwnBlackBox(BlackBox):
         return self.values(points[None], np.array([node]))[0]
 
     def metrics(self) -> dict[str, Callable[[torch.Tensor], float]]:
-        """Return the coordinates of the mean point in the user's units: `x.0`, `x.1`, ..."""
-        return {f"x.{j}": lambda x, j=j: self.in_user_units(x)[0, j].item() for j in range(self.dim)}
+        """Return the coordinates of the mean point in the user's units: `x.NAME`, or `x.0`, `x.1`, ..."""
+        labels = enumerate(self._p.labels)
+        return {f"x.{label}": lambda x, j=j: self.in_user_units(x)[0, j].item() for j, label in labels}
 
     def facts(self) -> dict[str, Any]:
-        """Return the function or command, and the box."""
-        return {**self._code_facts, "lower": self._p.lower, "upper": self._p.upper}
+        """Return the function or command, and the box. `log` and `integer` list numbers of coordinates."""
+        declared = {
+            "names": self._p.names,
+            "log": np.flatnonzero(self._user_box.log).tolist(),
+            "integer": np.flatnonzero(self._user_box.integer).tolist(),
+        }
+        facts = {**self._code_facts, "lower": self._p.lower, "upper": self._p.upper}
+        return facts | {key: entries for key, entries in declared.items() if entries}
