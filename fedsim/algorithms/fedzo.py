@@ -13,7 +13,7 @@ from fedsim.algorithms.estimators import Estimator
 from fedsim.algorithms.federated_options import ADAM, GAUSSIAN, Ints
 from fedsim.algorithms.local_training import Averaging
 from fedsim.algorithms.optimisers import SGD, Optimiser
-from fedsim.api.algorithm import Draws, Oracle, Sampling, Setting
+from fedsim.api.algorithm import Draws, Oracle, QueryCosts, Sampling, Setting
 from fedsim.api.ranges import Count, NonNegativeFloat
 from fedsim.api.step_sizes import StepSize
 from fedsim.errors import InputError
@@ -153,6 +153,13 @@ class ScaffoldZO(OnValues, Controlled):
     kind: ClassVar[str] = "scaffold_zo"
     goals: ClassVar[tuple[str, ...]] = ("minimum",)
     paper: ClassVar[str] = "Karimireddy et al., ICML 2020; as in arXiv 2308.04077"
+
+    def _query_costs(self, setting: Setting) -> QueryCosts | None:
+        costs = super()._query_costs(setting)
+        if costs is None:
+            return None
+        # The first round has no correction, and so saves the estimate for it.
+        return costs._replace(at_start=-self.extra * self.estimator.queries * costs.participants)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -16,6 +16,7 @@ from fedsim.api.algorithm import Constant, Draws, Oracle, QueryCosts, Setting
 from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Count, NonNegativeFloat, NonNegativeInt, Positive
 from fedsim.api.requests import Mean, Rows, Shared, Sum
+from fedsim.api.step_sizes import Inverse
 from fedsim.errors import InputError
 from fedsim.surrogate.clients import Clients
 from fedsim.surrogate.correction import best_gamma, theoretical_gamma
@@ -32,10 +33,13 @@ FEW_QUERIES: Mapping[str, Any] = {
     "initial": 6,
     "server_active": 3,
     "features": 200,
-    "radius": 0.05,
+    "window": 50,
+    "feature_window": 50,
+    "radius": 0.1,
+    "noise": 1e-4,
     "gamma": 1.0,
-    "optimiser": Adam("adam", 0.05),
-    "safeguard": True,
+    # Adam starts again in every round, so constant steps would never settle. A safeguard stalls them instead.
+    "optimiser": Adam("adam", Inverse(first=0.1, offset=3.0, power=1.0)),  # pyright: ignore[reportArgumentType]
 }
 
 
@@ -81,17 +85,19 @@ class FZooS(Federated):
         initial: number of queries around the starting point, in addition to the starting point itself.
         candidates: number of random points around a client's point, from which it selects its additional queries.
         active: number of additional queries after a local step.
-        radius: largest distance between these points and the client's point, in each coordinate.
+        radius: largest distance between these points and the client's point, in each coordinate. In those of
+            `problem.integer`, it reaches at least the next whole number.
         server_candidates: number of random points around the server's new point. Their distance is at most half of the
             client's mean drift, or `radius` if there is no drift, as for a single client.
         server_active: number of additional queries around the server's new point. With 0, a client uploads its point
             and its weights in one message.
         selection: selection of the additional queries. `trace` selects the points with the largest trace of the
             gradient's covariance, and `random` selects at random.
-        preset: `reference_code` gives all options that the scenario does not set the values of the authors' code. These
-            are a Matern-5/2 kernel with a length scale fitted for every gradient, features of an SE kernel with length
-            scale 1 and no noise, random selection, no clipping, the safeguard, and a repeated query of x at the start
-            of a round.
+        preset: values for the options that the scenario does not set. `few_queries` suits up to about ten parameters
+            and a few hundred queries for each client. Its rounds take 7 queries, and its steps start at a tenth of the
+            box and decrease. `reference_code` has the values of the authors' code. These are a Matern-5/2 kernel with
+            a length scale fitted for every gradient, features of an SE kernel with length scale 1 and no noise, random
+            selection, no clipping, the safeguard, and a repeated query of x at the start of a round.
 
     The options `participants`, `weights`, `clip`, `safeguard` and `repeat_query` work as in `fedzo`.
 
@@ -417,9 +423,11 @@ class FZooS(Federated):
 
     @classmethod
     def _options_of_preset(cls, preset: object) -> Mapping[str, Any]:
-        if preset != "few_queries":
-            return super()._options_of_preset(preset)
-        return {name: value for name, value in FEW_QUERIES.items() if name not in cls.lacks}
+        return FEW_QUERIES if preset == "few_queries" else super()._options_of_preset(preset)
+
+    def scheduled(self, rounds: int, setting: Setting) -> Self:
+        """Apply the preset first, because it may contain a schedule."""
+        return super(FZooS, self.derived(**self._unset_options_of_preset())).scheduled(rounds, setting)
 
     def resolve(self, setting: Setting) -> Self:
         """Apply the preset. Raise an error for options that contradict each other."""

@@ -117,7 +117,7 @@ class FZooSGossip(WithoutServer, FZooS):
             mean change by the mixing, or `radius` if there is none.
         server_active: number of additional queries around a node's mixed point. With 0, a node sends its point and its
             tracker in one message.
-        preset: `few_queries` works as in `fzoos`, but without the safeguard, which needs a server.
+        preset: `few_queries` sets the same options for small budgets as in `fzoos`.
 
     The other options work as in `fzoos`.
 

@@ -271,7 +271,7 @@ def _notes_on_query_budget(p: Prepared) -> list[str]:
     if n_rounds >= min(FEW_ROUNDS, p.scenario.horizon):
         return []
     allowed = {0: "no complete round", 1: "only 1 round"}.get(n_rounds, f"only {n_rounds} rounds")
-    of_start = f", after {costs.at_start:g} at the start" if costs.at_start else ""
+    of_start = f", after {costs.at_start:g} at the start" if costs.at_start > 0 else ""
     return [
         f"stop.queries: {budget:g} queries of all clients together allow {allowed} of {p.algorithm.called}. A round"
         f" takes {costs.per_round:g} from each participant and {of_round:g} in total{of_start}. Raise stop.queries to"
