@@ -116,8 +116,8 @@ def probes_around(f: Oracle, x: torch.Tensor, offsets: torch.Tensor) -> tuple[to
     cells = f.cells(x)
     if cells is None:
         return x[:, None] + offsets, 1.0
-    stretch = torch.where(offsets == 0, 1.0, cells.widths[:, None] / offsets.abs()).clamp(min=1.0).to(x)
-    return cells.rounded[:, None].to(x) + stretch * offsets, stretch
+    stretch = torch.where(offsets == 0, 1.0, cells.widths[:, None] / offsets.abs()).clamp(min=1.0)
+    return cells.rounded[:, None] + stretch * offsets, stretch
 
 
 def _without_failures(weights: torch.Tensor) -> torch.Tensor:

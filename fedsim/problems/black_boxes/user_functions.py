@@ -358,7 +358,8 @@ class OwnBlackBox(BlackBox):
     def _cells_of(self, x: torch.Tensor) -> Cells | None:
         if not self._p.integer:
             return None
-        return Cells(*map(torch.from_numpy, self._user_box.cells(x.double().numpy(force=True))))
+        rounded, widths = self._user_box.cells(x.double().numpy(force=True))
+        return Cells(torch.from_numpy(rounded).to(x), torch.from_numpy(widths).to(x))
 
     def inside(self, x: torch.Tensor) -> torch.Tensor:
         """Return the projection of the points `[..., dim]` onto the cube and the constraints."""
