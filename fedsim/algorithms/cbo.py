@@ -76,7 +76,7 @@ class CBO(SyncAlgorithm):
         problem = setting.problem
         return super().resolve(setting).derived(_scatters=setting.common_start, _box=problem.box, _problem=problem)
 
-    def _query_costs(self, setting: Setting) -> QueryCosts:
+    def query_costs(self, setting: Setting) -> QueryCosts:
         return QueryCosts(1, setting.n, remedy="use fewer particles (topology.n)")
 
     def models(self) -> Mapping[str, Any]:

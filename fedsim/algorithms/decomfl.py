@@ -95,7 +95,7 @@ class DeComFL(SyncAlgorithm):
             setting.require(self.called, "sampled values")  # `called` is the method's name in the error
         return super().resolve(setting)
 
-    def _query_costs(self, setting: Setting) -> QueryCosts:
+    def query_costs(self, setting: Setting) -> QueryCosts:
         n_clients = self.participants or setting.n - setting.problem.unseen_clients
         remedy = "lower algorithm.local_steps or algorithm.directions"
         return QueryCosts(self.local_steps * (1 + self.directions), n_clients, remedy=remedy)

@@ -301,7 +301,7 @@ class WithLocalSteps(CommonRound, Federated):
             "2 for the safeguard": 2 if self.safeguard else 0,
         }
 
-    def _query_costs(self, setting: Setting) -> QueryCosts | None:
+    def query_costs(self, setting: Setting) -> QueryCosts | None:
         if not self.uses_values:
             return None
         per_round = sum(self._queries_by_purpose(float(self.gradients(setting.records).mean())).values())

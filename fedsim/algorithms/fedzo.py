@@ -154,8 +154,8 @@ class ScaffoldZO(OnValues, Controlled):
     goals: ClassVar[tuple[str, ...]] = ("minimum",)
     paper: ClassVar[str] = "Karimireddy et al., ICML 2020; as in arXiv 2308.04077"
 
-    def _query_costs(self, setting: Setting) -> QueryCosts | None:
-        costs = super()._query_costs(setting)
+    def query_costs(self, setting: Setting) -> QueryCosts | None:
+        costs = super().query_costs(setting)
         if costs is None:
             return None
         # The first round has no correction, and so saves the estimate for it.

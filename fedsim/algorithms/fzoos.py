@@ -458,7 +458,7 @@ class FZooS(Federated):
         at_server = 1 + self.server_active if self.server_active else 0
         return in_local_steps + at_server + int(self.repeat_query)
 
-    def _query_costs(self, setting: Setting) -> QueryCosts:
+    def query_costs(self, setting: Setting) -> QueryCosts:
         per_round = self.per_round + 2 * self.safeguard
         remedy = "lower algorithm.local_steps and algorithm.server_active"
         if self.active > FEW_QUERIES["active"]:

@@ -80,7 +80,7 @@ class ZORankSGD(SyncAlgorithm):
         setting.require(self.called, *needs)
         return super().resolve(setting)
 
-    def _query_costs(self, setting: Setting) -> QueryCosts:
+    def query_costs(self, setting: Setting) -> QueryCosts:
         return QueryCosts(self.m, setting.n, remedy="lower algorithm.m")
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:

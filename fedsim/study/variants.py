@@ -264,7 +264,7 @@ def notes_at_start(prepared: Prepared, progress: Progress | None = None) -> list
 def _notes_on_query_budget(p: Prepared) -> list[str]:
     """Return a note if `stop.queries` ends a gradient-free method within its first rounds, and before its horizon."""
     budget = (p.scenario.stop or {}).get("queries")
-    if budget is None or (costs := p.algorithm._query_costs(p.setting)) is None:
+    if budget is None or (costs := p.algorithm.query_costs(p.setting)) is None:
         return []
     of_round = costs.per_round * costs.participants
     n_rounds = int(max(0, budget - costs.at_start) // of_round)
