@@ -22,6 +22,7 @@ CORE = [
 WRITTEN = [
     DOCS / "reference" / f"{name}.md"
     for name in (
+        "black-boxes",
         "channel",
         "cluster",
         "custom-algorithms",
