@@ -17,6 +17,7 @@ cells=$(fedsim sweep "$@" --cells) # errors in the scenario end the script here
 # Send SIGTERM 120 s before the time limit, so that fedsim can save a checkpoint. "B:" sends it to the batch process,
 # which is fedsim here. Without it, Slurm only signals processes that srun has started.
 signal=--signal=B:TERM@120
+export SBATCH_OPEN_MODE=${SBATCH_OPEN_MODE:-append} # By default, a requeued task would clear its log.
 after=() submitted=()
 # All stages must fit into the queue at once. Slurm can only test one array, so a later refusal cancels the earlier ones.
 total=$((${cells##*-} + 2))

@@ -2,6 +2,7 @@
 # Run a scenario with MPI under Slurm.
 # Usage: sbatch --nodes 2 --ntasks-per-node 16 launch/slurm-srun.sh scenario.yaml [OPTIONS]
 #SBATCH --job-name=fedsim
+#SBATCH --open-mode=append
 #SBATCH --cpus-per-task=1
 #SBATCH --signal=TERM@120
 # The last line sends SIGTERM to all processes 120 s before the time limit, so that they can save a checkpoint.

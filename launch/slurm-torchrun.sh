@@ -2,9 +2,11 @@
 # Run a scenario with torchrun under Slurm.
 # Usage: sbatch --nodes 2 --cpus-per-task 16 launch/slurm-torchrun.sh scenario.yaml [OPTIONS]
 #SBATCH --job-name=fedsim
+#SBATCH --open-mode=append
 #SBATCH --ntasks-per-node=1
 #SBATCH --signal=TERM@120
 # Each node runs one torchrun, which starts one process per GPU (with --gpus-per-node), or else one per core.
+# TORCHRUN_FLAGS are further options of torchrun, such as "--max-restarts 3".
 set -euo pipefail
 export OMP_NUM_THREADS=1
 [[ -z "${SLURM_CPUS_PER_TASK:-}" ]] || export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK # otherwise, srun uses one core
@@ -14,8 +16,8 @@ if [[ "${1:-}" != resume ]]; then # `resume FOLDER` instead of a scenario contin
   set -- run "$@"
   ((${SLURM_RESTART_COUNT:-0} == 0)) || set -- "$@" --requeued # after a preemption or a failed host
 fi
-# After SIGTERM, processes have 60 seconds to save a checkpoint (default: 30). Older versions of torch ignore this.
-export TORCH_ELASTIC_SHUTDOWN_TIMEOUT=60
+# After SIGTERM, processes have these seconds to save a checkpoint. Older versions of torch ignore this.
+export TORCH_ELASTIC_SHUTDOWN_TIMEOUT=${TORCH_ELASTIC_SHUTDOWN_TIMEOUT:-60}
 describe() { SLURM_TIME_FORMAT=standard scontrol show job "$SLURM_JOB_ID"; }
 # The job must outlive the processes that save its checkpoint. They already have the signal of a cancellation or a
 # preemption, but not that of `scancel --batch`.
@@ -27,7 +29,7 @@ trap 'signalled=1; pass_on || :' TERM
 set -x
 srun --kill-on-bad-exit=1 torchrun --nnodes "$SLURM_JOB_NUM_NODES" --nproc-per-node "$processes" \
     --rdzv-backend c10d --rdzv-id "$SLURM_JOB_ID" \
-    --rdzv-endpoint "${hosts%%$'\n'*}:$((20000 + SLURM_JOB_ID % 20000))" -m fedsim -- "$@" <&0 &
+    --rdzv-endpoint "${hosts%%$'\n'*}:$((20000 + SLURM_JOB_ID % 20000))" ${TORCHRUN_FLAGS:-} -m fedsim -- "$@" <&0 &
 { set +x; } 2> /dev/null
 signalled=1
 while ((signalled)); do # A signal interrupts `wait`.

@@ -23,7 +23,10 @@ def run(
     short: Short = False,
     folder: Annotated[Path | None, typer.Option(help="Folder for the results (default runs/NAME).")] = None,
     requeued: Annotated[
-        bool, typer.Option("--requeued", help="A scheduler repeats this command: resume --folder if it has a run.")
+        bool, typer.Option("--requeued", help="The command is repeated: continue --folder if it has the same scenario.")
+    ] = False,
+    trust: Annotated[
+        bool, typer.Option("--trust", help="After a restart, run the code of a folder that was restored from a copy.")
     ] = False,
     hook: Hooks = None,
     as_json: Json = False,
@@ -55,30 +58,16 @@ def run(
     ):
         import fedsim.study.run  # On a new installation, this import compiles code.
 
-        folder_to_resume = _folder_of_first_attempt(folder) if requeued else None
-        if folder_to_resume:
-            result = fedsim.study.run.resume(folder_to_resume, progress=progress)
-        else:
-            result = fedsim.study.run.run(
-                scenario, overrides=overrides or (), short=short, folder=folder, progress=progress
-            )
+        result = fedsim.study.run.run(
+            scenario,
+            overrides=overrides or (),
+            short=short,
+            folder=folder,
+            progress=progress,
+            requeued=requeued,
+            trust=trust,
+        )
     print_result(result, as_json, with_figures=not no_plot, arguments=arguments, is_unchanged=is_unchanged)
-
-
-def _folder_of_first_attempt(folder: Path | None) -> Path | None:
-    """Return the folder to resume if a scheduler has restarted (requeued) this job, or None if it has no run yet.
-
-    Only rank 0 looks at the folder, which may be on its disk, and passes the result to all other ranks.
-    """
-    from fedsim.results.result import STUDY
-    from fedsim.study.rank_agreement import on_root
-
-    def has_run() -> bool:
-        if folder is None:
-            raise InputError("this job was requeued, but has no --folder. Submit it again with: resume runs/NAME")
-        return (folder / RUN).exists() or (folder / STUDY).exists()
-
-    return folder if on_root(has_run) else None
 
 
 def flower(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -33,6 +34,7 @@ from fedsim.parallel.transport import (
 PATIENCE = 5.0
 # gloo and NCCL have separate timeouts. They are long, because the job's watch reports processes that wait too long.
 ENDLESS_TIMEOUT = timedelta(days=365)
+LONG_CONNECTION_SECONDS = 600.0  # torch's default for NCCL, which needs minutes in large jobs
 # From this version of torch on, a job first tries whether Gloo still behaves as `gloo.py` needs.
 FIRST_UNTESTED_TORCH = 2, 15
 TRIAL = "from fedsim.parallel.torchrun import try_early_receives; ranks = try_early_receives()"
@@ -94,6 +96,31 @@ def try_early_receives() -> list[GlooMessages]:
     return [sender, receiver]
 
 
+def _number_of_attempt(store: Any, rank: int, size: int, timeout: float) -> int:
+    """Return a number that all ranks share, and that no earlier start of the job has used in this store.
+
+    torchrun keeps its store over restarts, with the addresses of dead processes, and its count of restarts differs
+    between hosts. So each rank draws a ticket that nobody had before, and rank 0 answers all tickets.
+    """
+    if rank:
+        ticket = store.add("fedsim/tickets", 1)
+        attempt = int(store.get(f"fedsim/answer/{ticket}"))
+        store.add(f"fedsim/joined/{attempt}", 1)
+        return attempt
+    attempt = store.add("fedsim/attempts", 1)
+    n_answered = 0
+    deadline = time.monotonic() + timeout
+    while (n_joined := 1 + store.add(f"fedsim/joined/{attempt}", 0)) < size:
+        if time.monotonic() > deadline:
+            raise RuntimeError(f"only {n_joined} of {size} processes have started")
+        n_tickets = store.add("fedsim/tickets", 0)
+        for ticket in range(n_answered + 1, n_tickets + 1):
+            store.set(f"fedsim/answer/{ticket}", str(attempt))
+        n_answered = n_tickets
+        time.sleep(0.01)
+    return attempt
+
+
 class TorchTransport(Transport):
     """A process group of torch.distributed on gloo.
 
@@ -112,16 +139,38 @@ class TorchTransport(Transport):
         if sys.platform == "linux" and is_single_host:
             os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
         if not dist.is_initialized():
-            dist.init_process_group("gloo", timeout=timedelta(seconds=timeout))
-        self._group = dist.new_group(backend="gloo", timeout=ENDLESS_TIMEOUT)
-        # The barrier at the exit has its own group, because other ranks may still be in a collective of the first.
-        self._exit_group = dist.new_group(backend="gloo", timeout=ENDLESS_TIMEOUT)
+            limit = timedelta(seconds=timeout)
+            store, rank, size = next(self._dist.rendezvous("env://", timeout=limit))
+            store.set_timeout(limit)
+            # All later groups, including that of NCCL, keep their addresses under this prefix, too.
+            store = self._dist.PrefixStore(f"fedsim/{_number_of_attempt(store, rank, size, timeout)}", store)
+            dist.init_process_group("gloo", store=store, rank=rank, world_size=size, timeout=limit)
+        else:
+            # The ranks of a script may reach their first run at any time. Only a restart leaves stale addresses.
+            is_restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+            timeout = max(timeout, LONG_CONNECTION_SECONDS) if is_restart else ENDLESS_TIMEOUT.total_seconds()
+        with self._connecting("Gloo", timeout):
+            self._group = dist.new_group(backend="gloo", timeout=ENDLESS_TIMEOUT)
+            # The barrier at the exit has its own group, because other ranks may still be in a collective of the first.
+            self._exit_group = dist.new_group(backend="gloo", timeout=ENDLESS_TIMEOUT)
         self.rank = dist.get_rank()
         self.size = dist.get_world_size()
         self._links: GroupLinks | None = None
         capacity = torch.tensor([capacity_for(self.size, is_single_host) if has_early_receives() else 0])
         dist.all_reduce(capacity, dist.ReduceOp.MIN, group=self._group)
         self._messages = GlooMessages(self._group, int(capacity))
+
+    @contextmanager
+    def _connecting(self, library: str, seconds: float) -> Iterator[None]:
+        """End the job unless a group connects in time. Its own timeout would also limit all later waits."""
+        message = f"fedsim: the processes have not connected by {library} within {seconds:g} s. Start the job again"
+        timer = threading.Timer(seconds, self.abort, [message])
+        timer.daemon = True
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
 
     @contextmanager
     def waiting_for_others(self) -> Iterator[None]:
@@ -190,8 +239,10 @@ class TorchTransport(Transport):
         if not (alone and device.startswith("cuda")):
             return None
         if self._links is None:
-            group = self._dist.new_group(backend="nccl", timeout=ENDLESS_TIMEOUT)
-            self._links = GroupLinks(self, self._dist, group, device)
+            self.meet()
+            with self._connecting("NCCL", LONG_CONNECTION_SECONDS):
+                group = self._dist.new_group(backend="nccl", timeout=ENDLESS_TIMEOUT)
+                self._links = GroupLinks(self, self._dist, group, device)
         return self._links
 
     def meet(self) -> None:

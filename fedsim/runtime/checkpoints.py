@@ -28,6 +28,9 @@ ATTRIBUTES = "model attributes"  # name in a checkpoint of the Python attributes
 MINUTES = 10.0
 # Largest share of the running time that checkpoints take if the scenario does not say how often to save.
 MAX_SHARE_OF_TIME = 0.01
+# A kill loses the work since the last checkpoint. So this share may only postpone one for the longer of these times.
+MOST_SECONDS = 3600.0
+MOST_PAUSES = 10
 
 
 class Checkpoints:
@@ -63,6 +66,8 @@ class Checkpoints:
         if now - self._last_saved_at < self._interval_seconds:
             return False
         if not self._limits_time_spent_saving:  # The user has set `checkpoint.minutes`.
+            return True
+        if now - self._last_saved_at >= max(MOST_SECONDS, MOST_PAUSES * self._seconds_of_last_save):
             return True
         # The next checkpoint is assumed to take as long as the last one.
         predicted_seconds_saving = self._seconds_spent_saving + self._seconds_of_last_save

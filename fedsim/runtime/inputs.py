@@ -23,10 +23,12 @@ from fedsim.data.sparse_features import is_sparse
 from fedsim.problems.build import network_of
 from fedsim.problems.held_out import records_of
 from fedsim.runtime.description import description
+from fedsim.runtime.parameters import parameters_of
 
 if TYPE_CHECKING:
     from fedsim.data.records import Data
     from fedsim.runtime.prepared import Prepared
+    from fedsim.scenario.scenario import Scenario
 
 # The hashes of the other parts depend on the versions of Python and the libraries.
 _WITHOUT_CODE = "data", "graph", "frozen weights"
@@ -42,6 +44,24 @@ def hashed_inputs(p: Prepared) -> dict[str, str]:
     if (network := network_of(p.problem)) and network.frozen_checksum is not None:
         hashes["frozen weights"] = network.frozen_checksum
     return {part: f"{hashed:08x}" for part, hashed in hashes.items()}
+
+
+def plain_values(scenario: Scenario) -> list[Any]:
+    """Return the numbers and texts in the fields of a script's method, and a hash of its graph. No run changes them."""
+    algorithm = scenario.provided.algorithm
+    graph = scenario.provided.topology
+    return [algorithm and parameters_of(algorithm), graph and description([graph.n, graph.edges, graph.arcs])]
+
+
+def initial_weights(scenario: Scenario) -> str:
+    """Return a hash of the parameters of the module in a script's network, which `hashed_inputs` leaves out."""
+    from fedsim.problems.network import Network
+
+    problem = scenario.provided.problem
+    model = problem._settings()["model"] if isinstance(problem, Network) else None
+    return (
+        description([weights.detach() for weights in model.parameters()]) if isinstance(model, torch.nn.Module) else ""
+    )
 
 
 def notes_on_unequal_ranks(p: Prepared, inputs: Mapping[str, str], x0: torch.Tensor) -> list[str]:
@@ -67,15 +87,19 @@ def notes_on_unequal_ranks(p: Prepared, inputs: Mapping[str, str], x0: torch.Ten
     return []
 
 
+def changed_inputs(recorded: Mapping[str, Any], facts: Mapping[str, Any]) -> list[str]:
+    """Return the parts of the `inputs` in which these facts differ from the recorded ones."""
+    before = recorded.get("inputs", {})
+    comparable = [part for part in before if part in _WITHOUT_CODE or recorded.get("versions") == facts["versions"]]
+    return [part for part in comparable if before[part] != facts.get("inputs", {}).get(part)]
+
+
 def compared_inputs(recorded: Mapping[str, Any], facts: Mapping[str, Any]) -> dict[str, Any]:
     """Return the facts of a resumed run that name its changed inputs, also those of an earlier resumption.
 
     This is no error, because an object may count its calls.
     """
-    before = recorded.get("inputs", {})
-    comparable = [part for part in before if part in _WITHOUT_CODE or recorded.get("versions") == facts["versions"]]
-    changed = {part for part in comparable if before[part] != facts.get("inputs", {}).get(part)}
-    parts = sorted(changed.union(recorded.get("changed_inputs", ())))
+    parts = sorted({*changed_inputs(recorded, facts), *recorded.get("changed_inputs", ())})
     if not parts:
         return {}
     note = (

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
     from fedsim.scenario.scenario import Scenario
 
+MARKS = ".job-*.json"  # the files by which a restarted job recognises its folders
+
 
 def usable_folder(folder: str | Path | None, name: str, single_run: Scenario | None = None) -> Path:
     """Return the folder for the results.
@@ -134,6 +136,10 @@ def attach_folder_to_errors(root: Path, removes_if_rejected: bool) -> Iterator[N
         _attach_results(error, root)
         if removes_if_rejected and isinstance(error, InputError) and connected().rank == 0:
             with suppress(OSError):  # It fails unless the folder is empty.
+                files = list(root.iterdir())
+                if all(file.match(MARKS) for file in files):
+                    for file in files:
+                        file.unlink()
                 root.rmdir()
         raise
 

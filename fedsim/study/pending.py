@@ -29,7 +29,7 @@ from fedsim.results.comparison.endings import budget_of
 from fedsim.results.folder import RUN, SCENARIO, RunFolder, from_json, to_json, write_pending_trials
 from fedsim.results.result import Result, saved_source
 from fedsim.study.outcomes import has_failed_by_own_fault, is_machine_fault, note_failure
-from fedsim.system.locks import LOCK, MARKER, alone, holding
+from fedsim.system.locks import LOCK, MARKER, OWNER, alone, holding
 
 if TYPE_CHECKING:
     from fedsim.engine.rounds.stack import Siblings
@@ -322,7 +322,7 @@ def reset_run(scenario: Scenario, folder: Path) -> None:
         for file in folder.iterdir():
             if file.is_dir():
                 shutil.rmtree(file)
-            elif file.name not in (RUN, SCENARIO, LOCK, MARKER):
+            elif file.name not in (RUN, SCENARIO, LOCK, MARKER, OWNER):
                 file.unlink()
         write_pending_run(scenario, folder)
 

@@ -35,7 +35,10 @@ from fedsim.results.ownership import (
     refuse_unsafe_folder,
 )
 from fedsim.results.result import STUDY, Result, StudyResult, load, saved_source
+from fedsim.runtime.build import prepare
+from fedsim.runtime.inputs import changed_inputs, hashed_inputs
 from fedsim.runtime.play import Progress
+from fedsim.runtime.run_json import versions
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import as_plain_data, parse_overrides
 from fedsim.scenario.selection import PER_SEED_KEY
@@ -45,10 +48,11 @@ from fedsim.study.extend import extend_run, finish_swaps, longer_scenario, menti
 from fedsim.study.folder import attach_folder_to_errors, readable_everywhere, refuse_unwritable, usable_folder
 from fedsim.study.loading import found, study_of
 from fedsim.study.pending import has_ended, read_pending_run
-from fedsim.study.plan import ANNOUNCED, announce, announce_notes
+from fedsim.study.plan import ANNOUNCED, announce, announce_notes, say
 from fedsim.study.rank_agreement import on_root, refuse_disagreement
 from fedsim.study.recompute import recompute
 from fedsim.study.refusals import advising
+from fedsim.study.restarts import Call, remove_own_markers
 from fedsim.study.retime import try_retime
 from fedsim.study.single_run import run_one
 from fedsim.study.sweep import continue_sweep, run_sweep
@@ -73,9 +77,14 @@ def run(
     problem: Problem | ProblemSpec | dict[str, Any] | None = None,
     algorithm: Algorithm | dict[str, Any] | None = None,
     progress: Progress | None = None,
+    requeued: bool = False,
+    trust: bool = False,
     **sections: Any,
 ) -> Result | StudyResult:
     """Run a scenario, and return its results.
+
+    If torchrun or Slurm has restarted the job, or if the variable `FEDSIM_JOB` names it, the call continues the folder
+    in which the job has started the same scenario. If that has finished, it returns the stored result.
 
     Args:
         scenario: a scenario file, or a dictionary of sections, which may be Python objects. It can also be a folder of
@@ -90,6 +99,8 @@ def run(
         problem: a section as a dictionary, or a problem object.
         algorithm: a section as a dictionary, or an algorithm object.
         progress: function that is called with (run, now, horizon, last metrics) after every observation.
+        requeued: whether to continue `folder` if any job has started the same scenario in it.
+        trust: whether a restarted job runs custom code even if its folder was copied or belongs to another user.
         sections: further sections, such as `schedule={"horizon": 50}`. They override those of a file.
 
     Raises:
@@ -111,6 +122,7 @@ def run(
     transport = connected()
     named_sections = {"topology": topology, "problem": problem, "algorithm": algorithm}
     sections |= {name: value for name, value in named_sections.items() if value is not None}
+    call = Call(scenario, [sections, overrides, short], folder, requeued, trust)
     if isinstance(scenario, str | PathLike):
         scenario = found(scenario)
     is_trial = isinstance(scenario, Path) and RunFolder(scenario).is_in_table
@@ -121,22 +133,33 @@ def run(
             changes = {**sections, **parse_overrides(overrides)}
             stack.enter_context(_restricting_custom_code(scenario, changes))
             if is_trial and not (changes or short):
-                trial = Result(scenario)
-                root = Path(on_root(lambda: str(usable_folder(folder, trial.facts["name"]))))
-                with attach_folder_to_errors(root, removes_if_rejected=not folder):
-                    return recompute(trial, root, progress)
+                return _recompute(Result(scenario), folder, call, progress)
             study, earlier = _changed_study(scenario, changes, short)
         else:
             stack.enter_context(advising(scenario, sections, overrides, short))
-            study, earlier = study_of(scenario, sections, overrides, short), {}
+            try:
+                study, earlier = study_of(scenario, sections, overrides, short), {}
+            except InputError:
+                if restart := call.earlier(None):
+                    return resume(restart.folder, progress)
+                raise
         refuse_disagreement((*study.tuning, *study.runs), transport)
+
+        # A restarted job returns to its folder.
+        restart = call.earlier(study)
+        if restart and restart.has_begun:
+            if study.is_sweep and not restart.outranks_file:
+                return run_sweep(study, restart.folder, progress)
+            return _resume_call(restart.folder, study, progress)
+        chosen = restart.folder if restart else folder
         _refuse_missing_ranks(study, transport.size)
         if study.is_sweep:
-            return run_sweep(study, folder, progress)
+            return run_sweep(study, chosen, progress, call=call)
 
         single_run = study.runs[0] if len(study.runs) == 1 else None
-        root = Path(on_root(lambda: str(usable_folder(folder, study.name, single_run))))
+        root = Path(on_root(lambda: str(usable_folder(chosen, study.name, single_run))))
         stack.enter_context(attach_folder_to_errors(root, removes_if_rejected=not folder))
+        call.mark(root, study)
         stack.enter_context(using_threads(_n_usable_threads()))
         if single_run is None:
             return run_study(study, root, progress, earlier=earlier)
@@ -183,6 +206,7 @@ def resume(
             data files have changed. Other data or code in an object only lead to a note.
     """
     prepare_machine()
+    remove_own_markers(Path(folder))
     on_root(lambda: _repair_and_check_folder(folder, trust))
     common_objects = {"topology": topology, "problem": problem, "algorithm": algorithm}
     common_objects = as_plain_data({name: value for name, value in common_objects.items() if value is not None})
@@ -190,6 +214,29 @@ def resume(
     changes = parse_overrides(overrides)
     with _restricting_custom_code(folder, changes):
         return _resume(Path(folder), changes, common_objects, variant_objects, progress)
+
+
+def _recompute(trial: Result, folder: str | Path | None, call: Call, progress: Progress | None) -> Result | StudyResult:
+    """Give a trial of the table a folder. If a restarted job has begun to compute it there, continue that."""
+    call.repeats(trial)
+    study = Study(trial.facts["name"], runs=())
+    restart = call.earlier(study)
+    if restart and restart.has_begun:
+        return resume(restart.folder, progress)
+    root = Path(on_root(lambda: str(usable_folder(restart.folder if restart else folder, study.name))))
+    with attach_folder_to_errors(root, removes_if_rejected=not folder):
+        call.mark(root, study)
+        return recompute(trial, root, progress)
+
+
+def _resume_call(root: Path, study: Study, progress: Progress | None) -> Result | StudyResult:
+    """Resume the folder that an earlier start of this call has left, with the objects and functions of its study."""
+    remove_own_markers(root)
+    on_root(lambda: _repair_and_check_folder(root, trust=False))
+    objects = {str(run.variant): dict(run.given) for run in study.runs if run.objects}
+    scores = {run.variant: run.score_functions for run in study.runs}
+    with _restricting_custom_code(root, {}):
+        return _resume(root, {}, {}, objects, progress, scores)
 
 
 def _restricting_custom_code(folder: str | Path, changes: Mapping[str, Any]) -> AbstractContextManager[None]:
@@ -318,8 +365,12 @@ def _resume(
     common_objects: dict[str, Any],
     variant_objects: dict[str, Any],
     progress: Progress | None,
+    scores: Mapping[str | None, Mapping[str, Any]] | None = None,
 ) -> Result | StudyResult:
-    """Resume a folder: extend its runs if there are `changes`, or else continue its sweep or its unfinished runs."""
+    """Resume a folder: extend its runs if there are `changes`, or else continue its sweep or its unfinished runs.
+
+    `scores` has a script's functions in `record.scores`, by variant.
+    """
     with (
         attach_folder_to_errors(root, removes_if_rejected=False),  # Exceptions get `root` as their attribute `folder`.
         readable_everywhere(root, connected()) as readable,  # `root`, or a temporary copy if this rank cannot see it
@@ -329,6 +380,7 @@ def _resume(
         if changes and not arguments_to_load_sweep:
             return saved.extend(changes, progress)  # This reads further files from `readable`.
         on_root(lambda: mention_unfinished_extension(saved.results.runs, root))
+        saved.warn_of_changed_objects()
         if saved.is_single_run and saved.results.status == "finished":
             return Result(root)
         if not changes and _is_complete_study(saved.results):
@@ -338,6 +390,10 @@ def _resume(
     # Everything has been read from `readable`, so the simulation does not need the temporary copy.
     if arguments_to_load_sweep:
         return continue_sweep(arguments_to_load_sweep, root, progress)
+    if scores:
+        pending_runs = [
+            (replace(run, score_functions=scores.get(run.variant, {})), place) for run, place in pending_runs
+        ]
     return _continue_runs(pending_runs, root, progress, saved.is_single_run)
 
 
@@ -423,6 +479,25 @@ class _SavedRuns:
 
     def _objects_of(self, run: Result) -> Mapping[str, Any]:
         return self.objects[run.facts.get("variant")]
+
+    def warn_of_changed_objects(self) -> None:
+        """Compare the objects with those of a finished run of each variant. Other runs do this when they continue."""
+        if not any(self.objects.values()):
+            return
+        finished = {run.variant: run for run in self.results.runs if run.status == "finished" and self._objects_of(run)}
+        cache: dict[str, Any] = {}
+        for run in finished.values():
+            try:
+                inputs = hashed_inputs(prepare(read_pending_run(run.folder, self._objects_of(run)), cache))
+            except InputError as error:
+                say("warning", f"the stored result may belong to other objects, since these do not fit: {error}")
+                continue
+            if parts := changed_inputs(run.facts, {"inputs": inputs, "versions": versions()}):
+                say(
+                    "warning",
+                    f"{run.folder} has finished with other objects ({', '.join(parts)}), and its stored result belongs"
+                    " to those. To compute the new ones, choose another folder",
+                )
 
     def extend(self, changes: Mapping[str, Any], progress: Progress | None) -> Result | StudyResult:
         """Extend the finished runs to the horizon in `changes`. All runs are checked before the first one starts."""

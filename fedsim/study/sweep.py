@@ -25,6 +25,7 @@ from fedsim.study.driver import numbered, run_study
 from fedsim.study.executors import Executor, Workers
 from fedsim.study.folder import attach_folder_to_errors, refuse_unwritable
 from fedsim.study.rank_agreement import on_root, refuse_disagreement
+from fedsim.study.restarts import Call, remove_own_markers
 
 if TYPE_CHECKING:
     from fedsim.runtime.play import Progress
@@ -88,13 +89,29 @@ def sweep(
     if jobs is not None and executor is None:
         raise InputError("jobs: this is the number of tasks on an executor. Without one, set FEDSIM_CORES")
     workers = None if executor is None else Workers(executor, jobs)
-    study = _load_as_sweep(scenario, sections, overrides, short)
+    call = Call(scenario, [sections, overrides, short], folder)
+    try:
+        study = _load_as_sweep(scenario, sections, overrides, short)
+    except InputError:
+        if cell is None and (earlier := call.earlier(None)):
+            return run_sweep(_stored_sweep(earlier.folder), earlier.folder, progress, workers=workers)
+        raise
     refuse_disagreement((*study.tuning, *study.runs), connected())
     if not study.is_sweep:
         raise InputError(
             "there is nothing to sweep. Give KEY=a,b,c or a sweep section in the scenario, or use `fedsim run`"
         )
-    return run_sweep(study, folder, progress, cell, workers)
+    if cell is not None:  # The cells of an array job find their runs by their hashes.
+        return run_sweep(study, folder, progress, cell, workers)
+    earlier = call.earlier(study)
+    if earlier and earlier.outranks_file:
+        study = _stored_sweep(earlier.folder)
+    new_call = None if earlier and earlier.has_begun else call
+    return run_sweep(study, earlier.folder if earlier else folder, progress, workers=workers, call=new_call)
+
+
+def _stored_sweep(root: Path) -> Study:
+    return load_study(**on_root(lambda: StudyResult(root).facts["source"]))
 
 
 def _load_as_sweep(
@@ -122,8 +139,12 @@ def run_sweep(
     progress: Progress | None = None,
     cell: int | None = None,
     workers: Workers | None = None,
+    call: Call | None = None,
 ) -> StudyResult:
-    """Simulate the cells of a study that have not ended, or only the cell with the number `cell`; see `sweep`."""
+    """Simulate the cells of a study that have not ended, or only the cell with the number `cell`; see `sweep`.
+
+    A `call` marks the folder, so that a restart of its job finds it.
+    """
     if cell is not None:
         last_number = max(last for _first, last in numbered(study).values())
         if not 0 <= cell <= last_number:
@@ -137,6 +158,9 @@ def run_sweep(
         _restricting_copied_code(study, study_folder),
         attach_folder_to_errors(study_folder, removes_if_rejected=not folder),
     ):
+        if call:
+            call.mark(study_folder, study)
+        remove_own_markers(study_folder)
         return run_study(study, study_folder, progress, cell=cell, workers=workers)
 
 

@@ -2,12 +2,14 @@
 
 A lock belongs to a regular file, because NFS neither locks directories nor files that are only open for reading. The
 system releases it when its process ends. If a file system cannot lock, a marker file stands in for the lock. A killed
-process leaves its marker behind, so nobody waits for one: commands then share no runs.
+process leaves its marker behind, so nobody waits for one: commands then share no runs. Only a later start of the same
+job removes it.
 """
 
 from __future__ import annotations
 
 import errno
+import json
 import os
 import sys
 import threading
@@ -20,9 +22,11 @@ from pathlib import Path
 from filelock import BaseFileLock, FileLock, SoftFileLock, Timeout
 
 from fedsim.errors import RunError
+from fedsim.system.job import FIRST, Starts, own_starts, restarted_since
 
 LOCK = ".lock"
 MARKER = ".in-use"
+OWNER = ".in-use-by"  # names the job that has created the marker
 MARKER_SECONDS = 30.0  # A command that writes the files of a study removes its marker within this time.
 POLL_SECONDS = 0.01
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)
@@ -49,6 +53,11 @@ def _locks_new_file(folder: Path) -> bool:
     file = folder / f"{LOCK}-{uuid.uuid4().hex}"
     lock = FileLock(file, timeout=0)
     try:
+        if sys.platform != "win32":  # New versions of filelock fall back to a marker file without showing it.
+            import fcntl
+
+            with file.open("wb") as probe:
+                fcntl.flock(probe.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
         # If the system has no locks, some versions of filelock raise one of the errors below. Others warn, and change
         # the class of `lock` to `SoftFileLock`, which only creates a marker file.
         with warnings.catch_warnings(action="ignore"), lock:
@@ -103,6 +112,8 @@ def holding(folder: Path, seconds: float = 0.0, lends: bool = False) -> Iterator
         yield True
     finally:
         _borrowable_locks.discard(key)
+        if isinstance(lock, SoftFileLock):
+            (folder / OWNER).unlink(missing_ok=True)
         lock.release()
 
 
@@ -143,7 +154,23 @@ def _acquire_marker(folder: Path, seconds: float) -> BaseFileLock:
             f"{folder}: another command works here, or was killed. This file system cannot lock files, so commands"
             f" cannot share runs. Wait until the other one has ended. If it has, remove {folder / MARKER}"
         ) from None
+    try:
+        (folder / OWNER).write_text(json.dumps(own_starts()), encoding="utf-8")
+    except BaseException:
+        marker.release()
+        raise
     return marker
+
+
+def remove_markers_of_earlier_starts(root: Path, starts: Starts) -> None:
+    """Remove the markers in a folder and below it that a job has left before it was started again."""
+    if all(start == FIRST for start in starts.values()):
+        return
+    for file in list(root.rglob(OWNER)):
+        with suppress(OSError, ValueError):  # Another job may just be writing or removing its file.
+            if restarted_since(json.loads(file.read_text(encoding="utf-8")), starts):
+                file.with_name(MARKER).unlink(missing_ok=True)
+                file.unlink()
 
 
 @contextmanager

@@ -162,7 +162,8 @@ def test_a_requeued_job_continues_in_its_folder(tmp_path, script):
     )
     assert submit("--folder", "out").returncode == 0
     with_horizon(tmp_path / "out", 4, 6)
-    assert submit("seed=0", "--folder=out").returncode == 0
+    assert "started with another scenario" in submit("--folder=out").stderr
+    assert submit("schedule.horizon=6", "--folder=out").returncode == 0
     assert fedsim.load(tmp_path / "out").metrics["round"].tolist() == list(range(7))
     assert "requeued, but has no --folder" in submit().stderr
 
@@ -181,7 +182,23 @@ def test_scripts_have_no_option_that_older_versions_of_torch_lack():
     for path in LAUNCH.glob("*torchrun*.sh"):
         text = path.read_text()
         assert "--shutdown-timeout" not in text
-        assert "export TORCH_ELASTIC_SHUTDOWN_TIMEOUT=60" in text
+        assert "export TORCH_ELASTIC_SHUTDOWN_TIMEOUT=${TORCH_ELASTIC_SHUTDOWN_TIMEOUT:-60}" in text
+
+
+@pytest.mark.parametrize("line", ["torchrun.sh 2", "torchrun-hosts.sh 2 h:1 2", "slurm-torchrun.sh"])
+def test_torchrun_scripts_pass_on_options_and_the_time_for_a_checkpoint(tmp_path, line):
+    """The user's options follow those of the script, so they take precedence."""
+    bodies = {"scontrol": "echo h", "srun": 'shift; exec "$@"', "torchrun": 'echo "$TORCH_ELASTIC_SHUTDOWN_TIMEOUT $*"'}
+    for name, body in bodies.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{body}\n")
+        (tmp_path / name).chmod(0o755)
+    slurm = {"SLURM_JOB_NODELIST": "h", "SLURM_JOB_NUM_NODES": "1", "SLURM_CPUS_PER_TASK": "2", "SLURM_JOB_ID": "4"}
+    options = {"TORCHRUN_FLAGS": "--max-restarts 3", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "600"}
+    environment = {**os.environ, **slurm, **options, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    name, *arguments = line.split()
+    done = subprocess.run([LAUNCH / name, *arguments, "s.yaml"], env=environment, capture_output=True, text=True)
+    assert done.stdout.startswith("600 ")
+    assert done.stdout.endswith(" --max-restarts 3 -m fedsim -- run s.yaml\n")
 
 
 def test_large_sweeps_are_submitted_in_pieces(tmp_path):

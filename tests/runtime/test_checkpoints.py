@@ -287,6 +287,23 @@ def test_a_run_without_a_checkpoint_section_saves_by_the_clock(tmp_path, monkeyp
     assert len(digests) == 1
 
 
+@pytest.mark.parametrize(("pause", "interval"), [(1, 600), (60, 3600), (600, 6000)])
+def test_slow_checkpoints_are_only_postponed_for_an_hour_or_ten_pauses(monkeypatch, pause, interval):
+    """A share of 1 % alone would leave a run with pauses of a minute unprotected for over three hours."""
+    clock = [0]
+    monkeypatch.setattr(checkpoints, "monotonic", lambda: clock[0])
+    plan = checkpoints.Checkpoints(None, 0)
+    intervals = []
+    for _ in range(4):
+        saved_at = clock[0]
+        while not plan.is_due():
+            clock[0] += 10
+        intervals.append(clock[0] - saved_at)
+        with plan.saving(0):
+            clock[0] += pause
+    assert intervals == [600, interval, interval, interval]
+
+
 @pytest.mark.parametrize("is_link", [False, True])
 def test_only_the_files_of_checkpoints_are_removed(tmp_path, is_link):
     """Those that a kill has left half written go, too. The folder may be a link to another disk."""

@@ -123,6 +123,23 @@ def test_a_run_survives_a_preemption_a_cancellation_and_a_time_limit(script):
     assert fedsim.load("out").digest == fedsim.run("run.yaml", folder="plain").digest
 
 
+@pytest.mark.parametrize("script", ["slurm-srun.sh", "slurm-torchrun.sh"])
+def test_a_requeued_job_needs_no_folder(script):
+    """It continues its own one although its file was edited, and keeps its log. The digest is that of a plain run."""
+    plain = fedsim.run("run.yaml", folder="plain")
+    job = running_job(script, "run.yaml")
+    shell(PREEMPT)
+    assert fedsim.load("runs/run").status == "interrupted"
+    Path("run.yaml").write_text(json.dumps(SCENARIO | {"seed": 5}))
+    Path("finish").touch()
+    wait_for_empty_queue()
+    assert "JobState=COMPLETED" in shell(f"scontrol show job {job}")
+    assert [fedsim.load(folder).digest for folder in Path("runs").iterdir()] == [plain.digest]
+    log = " ".join(Path(f"slurm-{job}.out").read_text().split())
+    assert log.count("+ srun") == 2
+    assert log.count("continues runs/run from its last checkpoint") == 1
+
+
 def assert_plain_digests():
     plain = fedsim.sweep("study.yaml", folder="plain")
     assert [run.digest for run in fedsim.load("out").runs] == [run.digest for run in plain.runs] != []

@@ -4,6 +4,7 @@ import errno
 import fcntl
 import os
 import stat
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -52,6 +53,17 @@ def test_a_run_holds_its_folder_under_the_rules_of_nfs(tmp_path, monkeypatch):
     )
     assert seen == {(False, "running")}
     assert taken_by_another(folder)
+
+
+def test_missing_locks_are_noticed_even_if_filelock_hides_them(tmp_path, monkeypatch):
+    """Its new versions fall back to a marker file, and keep their class."""
+
+    def unsupported(file, how):
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+
+    monkeypatch.setattr(fcntl, "flock", unsupported)
+    monkeypatch.setattr(locks, "FileLock", lambda file, timeout: threading.Lock())
+    assert not locks.can_lock(tmp_path)
 
 
 @pytest.mark.parametrize("reason", [errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, "localflock"])

@@ -26,7 +26,7 @@ from fedsim.engine.bounds import Spent
 from fedsim.engine.feature import Feature, PassOn, Run
 from fedsim.engine.features.leaks import Leaks
 from fedsim.engine.features.noise import Noise
-from fedsim.errors import RunError
+from fedsim.errors import RunError, few
 from fedsim.privacy.ledger import FILE, Entry, Ledger, read
 
 if TYPE_CHECKING:
@@ -105,6 +105,8 @@ class Guard(Feature):
         self._has_sampled = False  # Without a ledger, only this tells whether the run depends on `seed`.
         self._leak_checker: Leaks | None = None  # only for custom algorithms
         self._is_inside_private_sum = False
+        self._n_earlier_releases = 0  # those that the ledger had when the run was resumed
+        self._n_paid_rounds = 0
 
         self.ledger: Ledger | None = None
         if privacy is not None:
@@ -165,6 +167,7 @@ class Guard(Feature):
             self.refusal = f"epsilon: round {request.round} ({names}) would exceed the budget of {self.budget:g}"
             raise PrivacyBudgetExceeded("epsilon", f"{self.budget:g}", self.refusal)
         self.ledger.write(new_entries)
+        self._n_paid_rounds = request.round + 1
         self._reserved = {(request.round, charge) for charge in request.charges}
         self.seconds += time.perf_counter() - started
 
@@ -419,6 +422,8 @@ class Guard(Feature):
         except RunError:
             self.close()
             raise
+        self._n_earlier_releases = len(ledger.entries)
+        self._n_paid_rounds = int(saved["round"][0]) if saved else 0
         if is_writer and not text:
             ledger.begin({**guarantee, "exposure": ledger.exposure.tolist(), "refines_grid": True})
 
@@ -476,8 +481,25 @@ class Guard(Feature):
         return {"epsilon": epsilon, "epsilon_server": math.inf if self.privacy.trust == "central" else epsilon}
 
     def notes(self) -> Sequence[str]:
-        """Warn of ways in which a custom algorithm may leak more than its epsilon says."""
-        return self._leak_checker.notes() if self._leak_checker else ()
+        """Name the lost rounds, and the ways in which a custom algorithm may leak more than its epsilon says."""
+        return [*self._notes_on_lost_rounds(), *(self._leak_checker.notes() if self._leak_checker else ())]
+
+    def _notes_on_lost_rounds(self) -> list[str]:
+        """Return a note if an interruption has lost releases with secure noise: they were repeated, or not reached."""
+        if self.ledger is None or self.privacy is None or not self.privacy.secure_noise:
+            return []
+        entries = self.ledger.entries
+        lost = {entry.round for entry in entries if entry.attempt}
+        lost |= {entry.round for entry in entries[: self._n_earlier_releases] if entry.round >= self._n_paid_rounds}
+        if not lost:
+            return []
+        firsts = sorted(k for k in lost if k - 1 not in lost)
+        lasts = sorted(k for k in lost if k + 1 not in lost)
+        spans = [str(a + 1) if a == b else f"{a + 1} to {b + 1}" for a, b in zip(firsts, lasts, strict=True)]
+        return [
+            f"privacy: an interruption lost the rounds {few(spans)}. Secure noise cannot be repeated, so their releases"
+            " count in epsilon in addition, and the budget may end the run early. To lose fewer, set checkpoint.every"
+        ]
 
     def facts(self) -> dict[str, Any]:
         """Return the privacy guarantee, and what the run has used of its budget, or else whether it has sampled."""

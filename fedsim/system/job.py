@@ -1,0 +1,38 @@
+"""Says which job this process belongs to, and which of the job's starts it is."""
+
+from __future__ import annotations
+
+import os
+import platform
+import uuid
+from collections.abc import Mapping
+
+Starts = Mapping[str, str]
+"""The names of a job, each with the label of its current start. Slurm, torchrun and the user may each give one."""
+
+FIRST = "0"
+SLURM = "Slurm job "
+_PROCESS = uuid.uuid4().hex
+
+
+def own_starts() -> dict[str, str]:
+    """Return the `Starts` of this process. They are empty unless it may be started again."""
+    env = os.environ
+    starts = {}
+    if name := env.get("FEDSIM_JOB"):
+        # Nobody counts the starts, so each process is a new one. Containers repeat its number, and forks its token.
+        starts[f"FEDSIM_JOB {name}"] = f"{_PROCESS} {os.getpid()}"
+    if number := env.get("SLURM_JOB_ID"):
+        starts[f"{SLURM}{number} {env.get('SLURM_CLUSTER_NAME', '')}"] = env.get("SLURM_RESTART_COUNT") or FIRST
+    if "TORCHELASTIC_RUN_ID" in env and env.get("TORCHELASTIC_MAX_RESTARTS") != "0":
+        # Many jobs share one id, such as the default "none". But each torchrun creates a folder with a random name for
+        # the error files of all its attempts, unless the user has switched its logs off.
+        launcher = env.get("TORCHELASTIC_ERROR_FILE", "").rpartition("attempt_")[0] or os.getppid()
+        name = f"torchrun {env['TORCHELASTIC_RUN_ID']} {platform.node()} {launcher}"
+        starts[name] = env.get("TORCHELASTIC_RESTART_COUNT") or FIRST
+    return starts
+
+
+def restarted_since(earlier: Starts, now: Starts) -> list[str]:
+    """Return the names under which `now` is a later start of the same job. The earlier processes have then ended."""
+    return [name for name, start in now.items() if start != FIRST and earlier.get(name, start) != start]

@@ -1,0 +1,377 @@
+"""A job that is started again finds its folders. The launchers' variables are imitated in one process."""
+
+import json
+import shutil
+import uuid
+from itertools import count
+from pathlib import Path
+
+import networkx as nx
+import pytest
+import torch
+from support.launching import cli
+
+import fedsim
+from fedsim.algorithms.extra import NIDS
+from fedsim.errors import Stopped
+from fedsim.study import restarts
+from fedsim.system import job, locks
+
+FORMATS = Path(__file__).parents[1] / "results" / "formats"
+PLAIN = {
+    "name": "s",
+    "topology": {"kind": "ring", "n": 4},
+    "problem": {"kind": "quadratic"},
+    "algorithm": {"kind": "nids", "eta": 0.01},
+    "schedule": {"horizon": 12},
+    "record": {"every": 1},
+    "checkpoint": {"every": 4},
+}
+PRIVATE = PLAIN | {
+    "topology": {"kind": "server", "n": 4},
+    "problem": {"kind": "logistic", "l2": 0.1, "data": {"kind": "breast_cancer", "normalise": "rows"}},
+    "algorithm": {"kind": "dp_gd", "eta": 0.5, "clip_grad": 1.0},
+    "privacy": {"epsilon": 1.0, "delta": 1e-5, "secure_noise": True},
+}
+TUNED = PLAIN | {"sweep": {"algorithm.eta": [0.01, 0.1]}, "select": {"metric": "distance", "seeds": [7]}}
+OTHER = {"algorithm": {"kind": "nids", "eta": 0.02}}
+LAUNCHERS = ["slurm", "torchrun", "named"]
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    """Return a function that imitates a new process of a job, in its `number`-th restart."""
+    monkeypatch.chdir(tmp_path)
+
+    def imitate(launcher, number=0, name="7"):
+        variables = {
+            "slurm": {"SLURM_JOB_ID": name, "SLURM_RESTART_COUNT": str(number)},
+            "torchrun": {
+                "TORCHELASTIC_RUN_ID": "none",
+                "TORCHELASTIC_RESTART_COUNT": str(number),
+                "TORCHELASTIC_ERROR_FILE": f"/logs/none_{name}/attempt_{number}/0/error.json",
+            },
+            "named": {"FEDSIM_JOB": name},
+        }
+        for kind, of_kind in variables.items():
+            for key, value in of_kind.items():
+                monkeypatch.setenv(key, value)
+                if kind != launcher:
+                    monkeypatch.delenv(key)
+        monkeypatch.setattr(job, "_PROCESS", uuid.uuid4().hex)
+        monkeypatch.setattr(restarts, "_written", set())
+
+    return imitate
+
+
+def interrupt(scenario, at=6, **arguments):
+    def stop(run, now, horizon, row):
+        if now == at:
+            raise KeyboardInterrupt
+
+    with pytest.raises((KeyboardInterrupt, Stopped)):
+        fedsim.run(scenario, progress=stop, **arguments)
+
+
+def observed(scenario, **arguments):
+    """Return the result of a run, and the rounds that this call has observed."""
+    rounds = []
+    return fedsim.run(scenario, progress=lambda run, now, *_: rounds.append(now), **arguments), rounds
+
+
+def folders():
+    return sorted(path.name for path in Path("runs").iterdir())
+
+
+def written(scenario):
+    Path("s.yaml").write_text(json.dumps(scenario))
+    return "s.yaml"
+
+
+@pytest.mark.parametrize("launcher", LAUNCHERS)
+@pytest.mark.parametrize("folder", [None, "runs/s"])
+def test_a_restart_continues_and_then_returns_the_stored_result(start, capsys, launcher, folder):
+    """It computes only the missing rounds, says so in one note, and has the digest of an uninterrupted run."""
+    plain = fedsim.run(PLAIN, folder="plain")
+    start(launcher)
+    interrupt(PLAIN, folder=folder)
+    start(launcher, 1)
+    result, rounds = observed(PLAIN, folder=folder)
+    assert (result.digest, rounds) == (plain.digest, list(range(5, 13)))
+    assert capsys.readouterr().err.count("continues runs/s from its last checkpoint") == 1
+    start(launcher, 2)
+    result, rounds = observed(PLAIN, folder=folder)
+    assert (result.digest, rounds, folders()) == (plain.digest, [], ["s"])
+
+
+@pytest.mark.parametrize("launcher", LAUNCHERS)
+def test_a_job_only_finds_its_own_folders(start, launcher):
+    """This holds although all jobs of torchrun have the id "none"."""
+    start(launcher, name="6")
+    interrupt(PLAIN)
+    start(launcher, 1)
+    assert fedsim.run(PLAIN).folder.name == "s-2"
+    with pytest.raises(fedsim.InputError, match="already contains results"):
+        fedsim.run(PLAIN, folder="runs/s")
+
+
+@pytest.mark.parametrize("launcher", ["slurm", "torchrun"])
+def test_equal_commands_of_a_job_keep_their_folders(start, launcher):
+    """Without a restart, the second one starts anew. After one, each takes its own folder, and a third a new one."""
+    for number, n_commands in [(0, 2), (1, 3), (2, 3)]:
+        names = []
+        for _ in range(n_commands):
+            start(launcher, number)
+            names.append(fedsim.run(PLAIN).folder.name)
+        assert names == ["s", "s-2", "s-3"][:n_commands]
+
+
+def test_a_folder_without_results_is_used_again(start, monkeypatch):
+    """The first start was killed while it built its objects. A rejected call leaves no folder."""
+    start("named")
+    with monkeypatch.context() as patch:
+        patch.setattr("fedsim.study.single_run.prepare", lambda *_: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            fedsim.run(PLAIN)
+    start("named")
+    fedsim.run(PLAIN)
+    with pytest.raises(fedsim.InputError, match="nodes") as rejection:
+        fedsim.run(PLAIN, cluster={"compute": {"gradient_seconds": 1, "speed": [1, 2, 3]}})
+    assert rejection.value.folder == Path("runs/s-2")
+    assert folders() == ["s"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("scenario", "at"), [(PLAIN | {"seeds": 3}, 6), (TUNED, 1)])
+@pytest.mark.parametrize("call", [fedsim.run, fedsim.sweep])
+def test_studies_and_tunings_continue(start, capsys, scenario, at, call):
+    """They keep their folder, and have the digest of an uninterrupted one."""
+
+    def stop(run, now, *_):
+        if now >= min(at, 1 if run == "cells" else at):
+            raise KeyboardInterrupt
+
+    plain = call(scenario, folder="plain")
+    start("torchrun")
+    with pytest.raises((KeyboardInterrupt, Stopped)):
+        call(scenario, progress=stop)
+    assert fedsim.load("runs/s").status != "finished"
+    for number in (1, 2):
+        start("torchrun", number)
+        assert call(scenario).digest == plain.digest
+        assert capsys.readouterr().err.count("this job was restarted") == 1
+    assert folders() == ["s"]
+
+
+@pytest.mark.parametrize("launcher", ["torchrun", "named"])
+@pytest.mark.parametrize("scenario", [PLAIN, pytest.param(TUNED, marks=pytest.mark.slow)])
+def test_a_changed_scenario_is_never_continued(start, launcher, scenario):
+    """A named folder is an error. Otherwise, the scenario gets a new one, which later restarts find."""
+    start(launcher)
+    fedsim.run(written(scenario))
+    written(scenario | {"schedule": {"horizon": 5}})
+    start(launcher, 1)
+    with pytest.raises(fedsim.InputError, match="started with another scenario"):
+        fedsim.run("s.yaml", folder="runs/s")
+    for number in (1, 2):
+        start(launcher, number)
+        assert fedsim.run("s.yaml").runs[0].last("round") == 5
+    assert folders() == ["s", "s-2"]
+
+
+@pytest.mark.parametrize("folder", [None, "runs/s"])
+@pytest.mark.parametrize("edited", [PLAIN | OTHER | {"name": "other"}, {"topology": "invalid"}])
+def test_a_requeued_job_ignores_edits_of_its_file(start, capsys, folder, edited):
+    """It continues its own folder, even if the file has another name for it, or has become invalid."""
+    plain = fedsim.run(PLAIN, folder="plain")
+    start("slurm")
+    interrupt(written(PLAIN), folder=folder)
+    start("slurm", 1)
+    assert fedsim.run(written(edited), folder=folder, requeued=True).digest == plain.digest
+    assert "keeps the one that it started with" in capsys.readouterr().err
+    assert folders() == ["s"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", [fedsim.run, fedsim.sweep])
+def test_a_requeued_tuning_ignores_edits_of_its_file(start, call):
+    """It reports the study that it has started."""
+    start("slurm")
+    digest = call(written(TUNED)).digest
+    start("slurm", 1)
+    assert call(written(TUNED | {"schedule": {"horizon": 5}})).digest == digest
+
+
+def test_a_batch_script_may_rewrite_its_file(start):
+    """After a requeue, a scenario that has not started does not pass for an edit of an earlier one."""
+    start("slurm")
+    first = fedsim.run(written(PLAIN))
+    start("slurm", 1)
+    assert fedsim.run(written(PLAIN)).folder == first.folder
+    assert fedsim.run(written(PLAIN | OTHER)).digest == fedsim.run(PLAIN | OTHER, folder="plain").digest
+
+
+@pytest.mark.parametrize("change", ["algorithm.eta=0.1", "record.every=2", "keep.best=distance", "seeds=2"])
+def test_requeued_continues_only_the_same_scenario_of_another_job(start, tmp_path, change):
+    """Without a folder and a name, it could find nothing."""
+    assert "has no --folder and no name" in cli("run", written(PLAIN), "--requeued", cwd=tmp_path).stderr
+    start("slurm", name="6")
+    interrupt("s.yaml", folder="out")
+    start("slurm", 1)
+    line = ["run", "s.yaml", "--folder", "out", "--requeued", "--no-plot"]
+    refused = cli(*line, change, cwd=tmp_path)
+    assert refused.returncode
+    assert "started with another scenario" in refused.stderr
+    assert cli(*line, cwd=tmp_path).returncode == 0
+    assert fedsim.load("out").status == "finished"
+
+
+def test_the_note_names_options_that_are_kept(start, capsys):
+    """They do not affect the results, so the run continues."""
+    start("named")
+    interrupt(PLAIN)
+    start("named")
+    interrupt(PLAIN, at=9)
+    assert "keeps the sections" not in capsys.readouterr().err
+    start("named")
+    fedsim.run(PLAIN, engine={"timeout": 500})
+    assert "keeps the sections engine and checkpoint" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", sorted(path.name for path in FORMATS.glob("0.*")))
+def test_folders_of_earlier_versions_continue_under_requeued(start, version):
+    """They have no mark, and may have recorded fewer defaults."""
+    shutil.copytree(FORMATS / version / "killed", "out")
+    shutil.copy("out/scenario.yaml", "s.yaml")
+    with pytest.raises(fedsim.InputError, match="another scenario"):
+        fedsim.run("s.yaml", overrides=["seed=99"], folder="out", requeued=True)
+    assert fedsim.run("s.yaml", folder="out", requeued=True).status == "finished"
+
+    shutil.copytree(FORMATS / version / "sweep", "sweep")
+    before = fedsim.load("sweep")
+    source = before.facts["source"]
+    after = fedsim.run(source["source"], overrides=source["overrides"], folder="sweep", requeued=True)
+    assert after.facts["runs"] == before.facts["runs"]
+
+
+def test_methods_and_graphs_that_are_objects_belong_to_the_scenario(start):
+    """A script that has got a further call in front still gets the right result for each."""
+    calls = [(0.01, nx.cycle_graph(4)), (0.02, nx.cycle_graph(4)), (0.02, nx.path_graph(4))]
+
+    def script(calls):
+        return [fedsim.run(PLAIN, algorithm=NIDS(eta=eta), topology=graph) for eta, graph in calls]
+
+    start("named")
+    (last,) = script(calls[2:])
+    start("named")
+    results = script(calls)
+    assert results[2].folder == last.folder
+    assert len({result.digest for result in results}) == len(folders()) == 3
+
+
+def network(seed=0, scale=1.0):
+    features = torch.linspace(-1, 1, 48).reshape(16, 3)
+    torch.manual_seed(seed)
+    return fedsim.Network(torch.nn.Linear(3, 2), (scale * features, torch.arange(16) % 2))
+
+
+@pytest.mark.slow
+def test_changed_objects_of_a_finished_call_get_a_warning(start, capsys):
+    """Equal ones get none, also if the call has a function for a score. `resume` compares them, too."""
+
+    def accuracy(labels, outputs):
+        return float((outputs.argmax(1) == labels).mean())
+
+    scenario = PLAIN | {"algorithm": {"kind": "decentralized_sgd", "lr": 0.1}}
+    scenario["record"] = {"every": 1, "scores": {"hits": {"function": accuracy, "best": "highest"}}}
+    plain = fedsim.run(scenario, problem=network(), folder="plain")
+    start("named")
+    interrupt(scenario, problem=network())
+    for _ in range(2):
+        start("named")
+        assert fedsim.run(scenario, problem=network()).digest == plain.digest
+    assert "warning" not in capsys.readouterr().err
+    for problem, text in [(network(scale=2.0), "other objects (data)"), (network(seed=1), "other initial weights")]:
+        start("named")
+        fedsim.run(scenario, problem=problem)
+        assert text in capsys.readouterr().err
+    fedsim.resume("plain", problem=network(scale=2.0))
+    assert "other objects (data)" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("checkpoint", "kills", "lost", "n_rounds"),
+    [({"every": 4}, [6], "5 to 6", 10), ({"minutes": 0}, [9], "1 to 9", 3), ({"every": 4}, [5, 9], "5, 9", 10)],
+)
+def test_secure_noise_keeps_one_budget_and_names_the_lost_rounds(start, capsys, checkpoint, kills, lost, n_rounds):
+    """The ledger has the 12 releases of the budget, whatever was lost."""
+    scenario = PRIVATE | {"checkpoint": checkpoint}
+    numbers = count()
+    for at in kills:
+        start("torchrun", next(numbers))
+        interrupt(scenario, at)
+    start("torchrun", next(numbers))
+    result = fedsim.run(scenario)
+    assert (folders(), result.facts["privacy"]["releases"], result.last("round")) == (["s"], 12, n_rounds)
+    assert any(f"lost the rounds {lost}." in note for note in result.facts["notes"])
+
+
+@pytest.mark.slow
+def test_a_private_run_gets_no_new_budget_by_itself(start):
+    """Neither an edited file nor a random seed starts it again. A run that has lost nothing has no note on this."""
+    start("named")
+    interrupt(written(PRIVATE), at=5)
+    for scenario in (written(PRIVATE | {"seed": 1}), PRIVATE | {"seed": 2}):
+        start("named")
+        with pytest.raises(fedsim.InputError, match="use the privacy budget again"):
+            fedsim.run(scenario)
+    assert folders() == ["s"]
+    assert not any("lost" in note for note in fedsim.run(PRIVATE, folder="plain").facts["notes"])
+
+
+@pytest.mark.slow
+def test_a_restored_folder_needs_trust_for_its_code(start):
+    """A copy has other inodes, as if it came from someone else."""
+    Path("mine.py").write_text("from fedsim.algorithms.extra import NIDS\nclass Mine(NIDS): pass\n")
+    start("named")
+    interrupt(written(PLAIN | {"algorithm": {"kind": "mine.py:Mine", "eta": 0.01}}))
+    Path("runs").rename("backup")
+    shutil.copytree("backup", "runs")
+    start("named")
+    with pytest.raises(fedsim.InputError, match="trust"):
+        fedsim.run("s.yaml")
+    assert cli("run", "s.yaml", "--trust", "--no-plot", cwd=Path.cwd()).returncode == 0
+    assert (fedsim.load("runs/s").status, folders()) == ("finished", ["s"])
+
+
+@pytest.mark.slow
+def test_a_trial_is_computed_again_only_once(start):
+    """Its folder is found like that of any other call."""
+    trial = fedsim.run({key: value for key, value in TUNED.items() if key != "checkpoint"}, folder="out").tuning.runs[0]
+    for _ in range(2):
+        start("named")
+        assert fedsim.run(trial.folder).digest == trial.digest
+    assert len(folders()) == 1
+
+
+@pytest.mark.parametrize("launcher", LAUNCHERS)
+@pytest.mark.parametrize("command", ["run", "resume"])
+def test_only_the_own_restart_removes_a_marker(start, monkeypatch, launcher, command):
+    """On a disk without locks, a job that was killed on another host blocks all other jobs, but not itself."""
+    monkeypatch.setattr(locks, "can_lock", lambda folder: False)
+    monkeypatch.setattr("fedsim.results.journal.LOCK_WAIT_SECONDS", 0.0)
+    start(launcher)
+    interrupt(PLAIN, folder="out")
+    with locks.holding(Path("out")):
+        left = {file: file.read_bytes() for file in Path("out").glob(".in-use*")}
+    for file, content in left.items():
+        file.write_bytes(content)
+    calls = {"run": lambda: fedsim.run(PLAIN, folder="out", requeued=True), "resume": lambda: fedsim.resume("out")}
+    start(launcher, 1, name="8")
+    with pytest.raises(fedsim.RunError, match="cannot share runs"):
+        calls[command]()
+    start(launcher, 1)
+    assert calls[command]().status == "finished"
+    assert not list(Path("out").glob(".in-use*"))
