@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedsim import __version__
+from fedsim.components import user_code
 from fedsim.errors import InputError
 from fedsim.parallel.collectives import connected
 from fedsim.privacy.ledger import FILE as LEDGER
@@ -27,10 +28,10 @@ from fedsim.results.result import STUDY, Result, load
 from fedsim.results.versions import version_of
 from fedsim.runtime.inputs import initial_weights, plain_values
 from fedsim.study.earlier_versions import other_version
-from fedsim.study.folder import MARKS, usable_folder
+from fedsim.study.folder import MARKS, refuse_unwritable, usable_folder
 from fedsim.study.plan import say
 from fedsim.study.rank_agreement import on_root
-from fedsim.system.job import FIRST, SLURM, Starts, own_starts, restarted_since
+from fedsim.system.job import FIRST, Starts, is_requeued_by_slurm, own_starts, restarted_since
 from fedsim.system.locks import remove_markers_of_earlier_starts
 
 if TYPE_CHECKING:
@@ -51,7 +52,7 @@ class _Mark:
         arguments: hash of the call's arguments, without the content of its files and objects.
         name: name of its scenario.
         source: for a sweep, the hash of its scenario as written.
-        files: for a sweep, the hash of its files. Other folders have theirs in `run.json`.
+        files: hash of the code of Flower apps, and of all files of a sweep. Other files are compared by `run.json`.
         objects: hash of the plain values in its Python objects.
         state: hash of the parts of its objects that may differ by chance, such as initial weights.
     """
@@ -64,6 +65,9 @@ class _Mark:
     files: str
     objects: str
     state: str
+
+    def has_scenario_of(self, other: _Mark) -> bool:
+        return (self.source, self.files, self.objects) == (other.source, other.files, other.objects)
 
 
 class Earlier(NamedTuple):
@@ -115,15 +119,6 @@ class Call:
         """Identify the call by a stored trial, whose scenario may need objects or code that cannot be loaded."""
         self._trial = trial
 
-    def _has_runs_of(self, root: Path, study: Study) -> bool:
-        """Return whether a folder has the runs of a study without a sweep, and no others."""
-        results = load(root)
-        if self._trial is not None:
-            return results.facts.get("scenario_digest") == self._trial.facts["scenario_digest"]
-        if "sweep" in results.facts or len(results.runs) != len(study.runs):
-            return False
-        return all(map(_is_run_of, results.runs, study.runs))
-
     def earlier(self, study: Study | None) -> Earlier | None:
         """Return the folder that an earlier start has left for this call. Without a `study`, its file is invalid now.
 
@@ -137,8 +132,9 @@ class Call:
         """Mark a folder in which this call starts. Only sweeps share their folder with other calls."""
 
         def write() -> None:
-            for file in () if study.is_sweep else root.glob(MARKS):
-                file.unlink()
+            if not study.is_sweep:
+                for file in root.glob(MARKS):
+                    file.unlink(missing_ok=True)
             if self._starts:
                 self._write(root, self._new_mark(study))
 
@@ -148,13 +144,15 @@ class Call:
         runs = (*study.tuning, *study.runs)
         with_objects = {run.parent_variant or run.variant: run for run in runs if run.objects}.values()
         objects = _hash([plain_values(run) for run in with_objects])
+        apps = [run.app_code() for run in runs]
         if study.is_sweep:
             source = _hash_of_source(study.source)
-            files = _hash([run.resume_fingerprints() for run in runs])
+            files = _hash([apps, [run.resume_fingerprints() for run in runs]])
             # A sweep only reuses runs whose objects had the same content.
             state = [run.key() for run in with_objects]
         else:
-            source = files = ""
+            source = ""
+            files = _hash(apps)
             state = [initial_weights(run) for run in with_objects]
         return _Mark(self._starts, self._created, self._arguments, study.name, source, files, objects, _hash(state))
 
@@ -181,7 +179,7 @@ class Call:
         changed = [(root, mark) for root, mark in marks if mark.arguments == self._arguments and _has_begun(root)]
         for root, mark in changed:
             # The user may edit the file for another job, while this one waits in the queue.
-            is_back_in_slurm = any(name.startswith(SLURM) for name in restarted_since(mark.starts, self._starts))
+            is_back_in_slurm = is_requeued_by_slurm(mark.starts, self._starts)
             # Another call may have replaced the scenario of a sweep.
             has_own_scenario = mark.source == _hash_of_source(load(root).facts.get("source"))
             has_same_objects = study is None or mark.objects == self._new_mark(study).objects
@@ -205,7 +203,7 @@ class Call:
     def _take_same_scenario(self, study: Study, marks: Sequence[tuple[Path, _Mark]]) -> Earlier | None:
         new = self._new_mark(study)
         for root, mark in marks:
-            if (mark.name, mark.source, mark.files, mark.objects) != (new.name, new.source, new.files, new.objects):
+            if mark.name != new.name or not mark.has_scenario_of(new):
                 continue
             if not _has_begun(root):
                 if mark.arguments == new.arguments:
@@ -236,20 +234,29 @@ class Call:
                 if isinstance(results, Result) or not (is_same and other_version(results)):
                     return None
                 return self._continue(root, mark, study)._replace(outranks_file=True)
-            if self._has_runs_of(root, study) and all(
-                other.objects == mark.objects for _, other in _marks(root.glob(MARKS))
-            ):
+            fits_marks = all(mark.has_scenario_of(other) for _, other in _marks(root.glob(MARKS)))
+            if fits_marks and self._has_runs_of(root, study):
                 return self._continue(root, mark, study)
         raise InputError(
             f"{root}: this folder was started with another scenario, or its files have changed. Choose another folder,"
             " or use `fedsim resume` to continue it as it was started"
         )
 
+    def _has_runs_of(self, root: Path, study: Study) -> bool:
+        """Return whether a folder has the runs of a study without a sweep, and no others."""
+        results = load(root)
+        if self._trial is not None:
+            return results.facts.get("scenario_digest") == self._trial.facts["scenario_digest"]
+        if "sweep" in results.facts or len(results.runs) != len(study.runs):
+            return False
+        return all(map(_is_run_of, results.runs, study.runs))
+
     def _continue(self, root: Path, mark: _Mark, study: Study | None) -> Earlier:
         """Take over a folder, and say so. Without a `study`, the scenario's file no longer describes it."""
         if self._trust:
             adopt(root)
         refuse_unsafe_folder(root, plays=not (study and study.is_sweep))
+        refuse_unwritable(root)
         if self._starts:
             self._write(root, replace(mark, starts={**mark.starts, **self._starts}))
         say("note", _note_on_continuation(root, study))
@@ -277,6 +284,10 @@ def _is_run_of(stored: Result, run: Scenario) -> bool:
     facts = stored.facts
     now = from_json(to_json(run.resume_fingerprints()))
     if facts.get("variant") != run.variant or stored.settings.get("keep") != run.keep:
+        return False
+    # Only a run that has started knows these files. Those of other nodes may be on other hosts.
+    node_files = {name: hashed for name, hashed in facts.get("node_files", {}).items() if (run.base / name).exists()}
+    if user_code.changed(facts.get("loaded", {}) | node_files, run.base):
         return False
     if all(facts.get(name) == now.get(name) for name in (*now, "cluster", "modules")):
         return True

@@ -11,7 +11,8 @@ Starts = Mapping[str, str]
 """The names of a job, each with the label of its current start. Slurm, torchrun and the user may each give one."""
 
 FIRST = "0"
-SLURM = "Slurm job "
+_SLURM = "Slurm job "
+_NAMED = "FEDSIM_JOB "
 _PROCESS = uuid.uuid4().hex
 
 
@@ -21,9 +22,9 @@ def own_starts() -> dict[str, str]:
     starts = {}
     if name := env.get("FEDSIM_JOB"):
         # Nobody counts the starts, so each process is a new one. Containers repeat its number, and forks its token.
-        starts[f"FEDSIM_JOB {name}"] = f"{_PROCESS} {os.getpid()}"
+        starts[f"{_NAMED}{name}"] = f"{_PROCESS} {os.getpid()}"
     if number := env.get("SLURM_JOB_ID"):
-        starts[f"{SLURM}{number} {env.get('SLURM_CLUSTER_NAME', '')}"] = env.get("SLURM_RESTART_COUNT") or FIRST
+        starts[f"{_SLURM}{number} {env.get('SLURM_CLUSTER_NAME', '')}"] = env.get("SLURM_RESTART_COUNT") or FIRST
     if "TORCHELASTIC_RUN_ID" in env and env.get("TORCHELASTIC_MAX_RESTARTS") != "0":
         # Many jobs share one id, such as the default "none". But each torchrun creates a folder with a random name for
         # the error files of all its attempts, unless the user has switched its logs off.
@@ -36,3 +37,10 @@ def own_starts() -> dict[str, str]:
 def restarted_since(earlier: Starts, now: Starts) -> list[str]:
     """Return the names under which `now` is a later start of the same job. The earlier processes have then ended."""
     return [name for name, start in now.items() if start != FIRST and earlier.get(name, start) != start]
+
+
+def is_requeued_by_slurm(earlier: Starts, now: Starts) -> bool:
+    """Return whether `now` is a later start of a job that Slurm has requeued, even after a restart by torchrun."""
+    was_requeued = any(name.startswith(_SLURM) and name in earlier and now[name] != FIRST for name in now)
+    # Under `FEDSIM_JOB`, the next command of a batch script would count as a later start, too.
+    return was_requeued and any(not name.startswith(_NAMED) for name in restarted_since(earlier, now))

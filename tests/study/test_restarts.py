@@ -135,7 +135,7 @@ def test_a_folder_without_results_is_used_again(start, monkeypatch):
             fedsim.run(PLAIN)
     start("named")
     fedsim.run(PLAIN)
-    with pytest.raises(fedsim.InputError, match="nodes") as rejection:
+    with pytest.raises(fedsim.InputError, match="links") as rejection:
         fedsim.run(PLAIN, cluster={"compute": {"gradient_seconds": 1, "speed": [1, 2, 3]}})
     assert rejection.value.folder == Path("runs/s-2")
     assert folders() == ["s"]
@@ -200,6 +200,34 @@ def test_a_requeued_tuning_ignores_edits_of_its_file(start, call):
     digest = call(written(TUNED)).digest
     start("slurm", 1)
     assert call(written(TUNED | {"schedule": {"horizon": 5}})).digest == digest
+
+
+def test_a_requeued_job_keeps_its_scenario_when_torchrun_restarts_it(start, monkeypatch):
+    """Slurm's count then stays as it is."""
+    start("slurm")
+    interrupt(written(PLAIN))
+    written(PLAIN | OTHER)
+    for number, at in enumerate([7, 10]):
+        start("torchrun", number)
+        monkeypatch.setenv("SLURM_JOB_ID", "7")
+        monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+        interrupt("s.yaml", at)
+    assert folders() == ["s"]
+
+
+@pytest.mark.slow
+def test_changed_files_of_nodes_change_the_scenario(start):
+    """A finished call does not return its stored result for them."""
+    for node in range(4):
+        Path(f"{node}.csv").write_text("a,b,y\n" + "".join(f"{k + node},{k * k},{k % 2}\n" for k in range(6)))
+    data = {"kind": "csv", "file": "{node}.csv", "label": "y"}
+    scenario = PLAIN | {"problem": {"kind": "logistic", "l2": 0.1, "data": data}}
+    for expected in ("s", "s"):
+        start("named")
+        assert fedsim.run(scenario).folder.name == expected
+    Path("2.csv").write_text(Path("1.csv").read_text())
+    start("named")
+    assert fedsim.run(scenario).folder.name == "s-2"
 
 
 def test_a_batch_script_may_rewrite_its_file(start):
