@@ -31,7 +31,7 @@ Scenario = dict[str, Any]
 
 
 class Case(NamedTuple):
-    """A scenario, the horizons of its short and its long run, and its script as a function of the long run's result."""
+    """A scenario, the horizons of its short and its long run, and its script as a function of the long run's metrics."""
 
     scenario: Scenario
     short: int
@@ -52,8 +52,8 @@ def dadao(n: int) -> Case:
     scenario = shipped("dadao-graphs", topology={"kind": "grid", "rows": n // columns, "columns": columns})
     long = 324 if n == 20 else 44
 
-    def script(result: Any) -> Iterator[Any]:
-        return plain_methods.dadao(n, result.last("communications") / long)
+    def script(metrics: Any) -> Iterator[Any]:
+        return plain_methods.dadao(n, metrics["communications"].iloc[-1] / long)
 
     return Case(scenario | {"engine": {"player": "kernel"}}, 4, long, script, rounds_of_script=400 // n)
 
@@ -120,11 +120,11 @@ CASES: dict[str, tuple[Callable[[int], Case], int]] = {
 
 
 def timed(scenario: Scenario, horizon: int) -> tuple[float, Any]:
-    """Return the CPU seconds of a run, and its result."""
+    """Return the CPU seconds of a run, and its metrics."""
     with TemporaryDirectory() as folder:
         start = time.process_time()
         result = fedsim.run(scenario | {"schedule": {"horizon": horizon}}, folder=f"{folder}/run")
-        return time.process_time() - start, result
+        return time.process_time() - start, result.metrics
 
 
 def round_times(case: Case) -> tuple[float, float]:
@@ -135,8 +135,8 @@ def round_times(case: Case) -> tuple[float, float]:
     turns = []
     for _ in range(3 if case.short else 1):
         of_short = timed(case.scenario, case.short)[0] if case.short else 0.0
-        of_long, result = timed(case.scenario, case.long)
-        script = case.script(result)
+        of_long, metrics = timed(case.scenario, case.long)
+        script = case.script(metrics)
         for _ in range(min(case.short, 1)):  # The first round also creates the data.
             next(script)
         start = time.process_time()
