@@ -104,6 +104,7 @@ docs: $(VENV)/.docs
 	@echo "Open site/index.html"
 
 bench: $(VENV)/.test
+	$(BIN)/python -m benchmarks.five_methods
 	$(BIN)/python -m benchmarks.whole_studies
 	$(BIN)/python -m benchmarks.tuned_studies
 	$(BIN)/python -m benchmarks.large_models
