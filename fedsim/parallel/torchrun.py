@@ -148,7 +148,7 @@ class TorchTransport(Transport):
         else:
             # The ranks of a script may reach their first run at any time. Only a restart leaves stale addresses.
             is_restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
-            timeout = max(timeout, LONG_CONNECTION_SECONDS) if is_restart else ENDLESS_TIMEOUT.total_seconds()
+            timeout = max(timeout, LONG_CONNECTION_SECONDS) if is_restart else threading.TIMEOUT_MAX / 2
         with self._connecting("Gloo", timeout):
             self._group = dist.new_group(backend="gloo", timeout=ENDLESS_TIMEOUT)
             # The barrier at the exit has its own group, because other ranks may still be in a collective of the first.

@@ -40,6 +40,7 @@ RUN = "run.json"
 SCENARIO = "scenario.yaml"
 CHECKPOINT = "checkpoint"
 MANIFEST = "manifest.json"
+MARKS = ".job-*.json"  # the files by which a restarted job recognises its folders
 EXTENSION = ".longer"  # the subfolder in which a finished run is continued to a longer horizon
 # Version 0.1.0 numbered checkpoints by the rows of metrics before them, later ones number them consecutively.
 STATE = re.compile(r"state-(\d{8,})\.npz")

@@ -59,9 +59,10 @@ def initial_weights(scenario: Scenario) -> str:
 
     problem = scenario.provided.problem
     model = problem._settings()["model"] if isinstance(problem, Network) else None
-    return (
-        description([weights.detach() for weights in model.parameters()]) if isinstance(model, torch.nn.Module) else ""
-    )
+    if not isinstance(model, torch.nn.Module):
+        return ""
+    # Lazy layers have no weights yet. The run draws them from its own seed.
+    return description([weights.detach() for weights in model.parameters() if not torch.nn.parameter.is_lazy(weights)])
 
 
 def notes_on_unequal_ranks(p: Prepared, inputs: Mapping[str, str], x0: torch.Tensor) -> list[str]:

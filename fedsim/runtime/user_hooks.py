@@ -21,7 +21,7 @@ import yaml
 from fedsim.components.registry import find
 from fedsim.components.trust import trusting
 from fedsim.errors import InputError, own_line, printable
-from fedsim.results.folder import CHECKPOINT
+from fedsim.results.folder import CHECKPOINT, MARKS
 from fedsim.scenario.sections import with_interval
 
 if TYPE_CHECKING:
@@ -128,7 +128,7 @@ class RunHooks:
     def end(self) -> None:
         """Pass on the files of the run, which has finished, failed or been interrupted."""
         files = [path for path in sorted(self._folder.iterdir()) if path.is_file() and path.name != CHECKPOINT]
-        self._call_method_of_all("end", files)
+        self._call_method_of_all("end", [file for file in files if not file.match(MARKS)])
 
     def _hooks_by_name(self) -> dict[str, Any]:
         """Return the hooks of `--hook`, followed by the script's `progress` if there is one."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -12,7 +13,7 @@ from fedsim.errors import Diverged, InputError, shell_word, with_user_traceback
 from fedsim.files import is_unwritable, is_writable, unwritable
 from fedsim.parallel.collectives import connected
 from fedsim.privacy.joint_spending import composed
-from fedsim.results.folder import RUN, SCENARIO, WRITTEN, RunFolder, write_facts
+from fedsim.results.folder import MARKS, RUN, SCENARIO, WRITTEN, RunFolder, write_facts
 from fedsim.results.ownership import object_sections_by_variant, resume_call_text
 from fedsim.results.result import STUDY, StudyResult, load
 from fedsim.results.trials import TABLE
@@ -23,8 +24,6 @@ from fedsim.system import processes
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
     from fedsim.scenario.scenario import Scenario
-
-MARKS = ".job-*.json"  # the files by which a restarted job recognises its folders
 
 
 def usable_folder(folder: str | Path | None, name: str, single_run: Scenario | None = None) -> Path:
@@ -124,11 +123,12 @@ def attach_folder_to_errors(root: Path, removes_if_rejected: bool) -> Iterator[N
     """Give every exception in this context the attribute `folder`, which is `root`.
 
     With `removes_if_rejected`, an `InputError` also removes the folder if it is empty. This is meant for folders that
-    fedsim has chosen itself.
+    fedsim has chosen itself. It also applies to a folder that is only created in this context, as for a job's mark.
 
     Raises:
         RunError: replaces an `OSError` if the disk is full or has become read-only, or if a path is too long.
     """
+    removes_if_rejected = removes_if_rejected or not os.path.exists(root)
     try:
         with _explaining_unwritable_disk(root), with_user_traceback():
             yield

@@ -14,24 +14,27 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
 
 from fedsim import __version__
 from fedsim.components import user_code
 from fedsim.errors import InputError
 from fedsim.parallel.collectives import connected
 from fedsim.privacy.ledger import FILE as LEDGER
-from fedsim.results.folder import RUN, RunFolder, from_json, to_json, write_whole
+from fedsim.results.folder import MARKS, RUN, RunFolder, from_json, to_json, write_whole
 from fedsim.results.ownership import adopt, refuse_unsafe_folder, saved_scenario
 from fedsim.results.result import STUDY, Result, load
 from fedsim.results.versions import version_of
 from fedsim.runtime.inputs import initial_weights, plain_values
 from fedsim.study.earlier_versions import other_version
-from fedsim.study.folder import MARKS, refuse_unwritable, usable_folder
+from fedsim.study.folder import refuse_unwritable, usable_folder
 from fedsim.study.plan import say
 from fedsim.study.rank_agreement import on_root
-from fedsim.system.job import FIRST, Starts, is_requeued_by_slurm, own_starts, restarted_since
+from fedsim.system.job import FIRST, Starts, has_slurm_requeued, is_requeued_by_slurm, own_starts, restarted_since
 from fedsim.system.locks import remove_markers_of_earlier_starts
 
 if TYPE_CHECKING:
@@ -40,6 +43,8 @@ if TYPE_CHECKING:
 
 # The marks that this process has written. With `--requeued`, the labels of two starts may be equal.
 _written: set[Path] = set()
+# The marks in `runs` that a start has yet to take. Earlier starts add none, so a loop of calls searches only once.
+_left: dict[tuple[Path, str, bool], list[Path]] = {}
 
 
 @dataclass(frozen=True)
@@ -104,16 +109,18 @@ class Call:
     def __init__(
         self, scenario: Any, changes: Any, folder: str | Path | None, is_requeued: bool = False, trust: bool = False
     ) -> None:
-        self._starts = _starts_of_job()
         self._has_file = isinstance(scenario, str | os.PathLike)
         self._folder = Path(folder) if folder else None
         self._is_requeued = is_requeued
         self._trust = trust
-        self._arguments = _hash([scenario, changes]) if self._starts else ""
+        self._arguments = _hash([scenario, changes]) if own_starts() else ""
         self._created = time.time_ns()
         self._trial: Result | None = None
-        if is_requeued and not (folder or self._starts):
-            raise InputError("this job was requeued, but has no --folder and no name. Add --folder, or set FEDSIM_JOB")
+
+    @cached_property
+    def _starts(self) -> Starts:
+        """The job's starts. Ranks only wait for each other here once the scenario has set the timeout."""
+        return _starts_of_job()
 
     def repeats(self, trial: Result) -> None:
         """Identify the call by a stored trial, whose scenario may need objects or code that cannot be loaded."""
@@ -125,7 +132,12 @@ class Call:
         Raises:
             InputError: the scenario has changed, and the folder was named or is private.
         """
-        has_sign = self._is_requeued or any(start != FIRST for start in self._starts.values())
+        if study is None and not has_slurm_requeued():
+            return None  # The file may only be invalid on this host, so the other ranks do not come here.
+        starts = self._starts
+        if self._is_requeued and not (self._folder or starts):
+            raise InputError("this job was requeued, but has no --folder and no name. Add --folder, or set FEDSIM_JOB")
+        has_sign = self._is_requeued or any(start != FIRST for start in starts.values())
         return on_root(lambda: self._take_earlier(study)) if has_sign else None
 
     def mark(self, root: Path, study: Study) -> None:
@@ -164,11 +176,16 @@ class Call:
 
     def _own_marks(self) -> list[tuple[Path, _Mark]]:
         """Return the folders and marks of this job's earlier starts, by age. Those of equal arguments come first."""
-        marks = []
-        for file, mark in _marks(self._folder.glob(MARKS) if self._folder else Path("runs").glob(f"*/{MARKS}")):
+        search = Path.cwd(), repr(self._starts), self._is_requeued
+        files = self._folder.glob(MARKS) if self._folder else _left.get(search, Path("runs").glob(f"*/{MARKS}"))
+        own = {}
+        for file, mark in _marks(files):
             is_declared = self._is_requeued and mark.starts.keys() & self._starts.keys()
             if restarted_since(mark.starts, self._starts) or (is_declared and file.resolve() not in _written):
-                marks.append((file.parent, mark))
+                own[file] = mark
+        if not self._folder:
+            _left[search] = list(own)
+        marks = [(file.parent, mark) for file, mark in own.items()]
         return sorted(marks, key=lambda item: (item[1].arguments != self._arguments, item[1].created))
 
     def _take_earlier(self, study: Study | None) -> Earlier | None:
@@ -190,10 +207,14 @@ class Call:
         if self._folder:
             return self._take_named_folder(self._folder, study, is_changed=bool(changed))
         if any(run.privacy for run in study.runs):
+            private = [(root, mark) for root, mark in marks if _has_begun(root) and any(root.rglob(LEDGER))]
             # The arguments may have changed, too, as with a random seed.
-            for root, mark in marks:
-                if (root, mark) in changed or (_has_begun(root) and not _has_ended(root)):
+            for root, mark in private:
+                if (root, mark) in changed or not _has_ended(root):
                     _refuse_new_budget(root, "the scenario has")
+            if private:  # This is no error, since a script may skip the calls that it has finished.
+                root, _ = private[0]
+                say("warning", f"this job has spent a privacy budget in {root}. This call differs, and spends another")
         if not changed:
             return None
         root, _ = changed[0]
@@ -346,4 +367,6 @@ def _without_objects(value: Any) -> Any:
         return [_without_objects(inner) for inner in value]
     if isinstance(value, os.PathLike):
         return os.fspath(value)
+    if isinstance(value, np.generic):
+        return str(value)
     return value if isinstance(value, str | int | float | None) else type(value).__name__

@@ -39,6 +39,11 @@ def restarted_since(earlier: Starts, now: Starts) -> list[str]:
     return [name for name, start in now.items() if start != FIRST and earlier.get(name, start) != start]
 
 
+def has_slurm_requeued() -> bool:
+    """Return whether this process belongs to a job that Slurm has requeued. All its processes see the same count."""
+    return any(name.startswith(_SLURM) and start != FIRST for name, start in own_starts().items())
+
+
 def is_requeued_by_slurm(earlier: Starts, now: Starts) -> bool:
     """Return whether `now` is a later start of a job that Slurm has requeued, even after a restart by torchrun."""
     was_requeued = any(name.startswith(_SLURM) and name in earlier and now[name] != FIRST for name in now)

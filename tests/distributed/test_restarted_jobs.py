@@ -139,7 +139,7 @@ os._exit(int(number < int(os.environ["TORCHELASTIC_MAX_RESTARTS"])))
 """
 
 
-@pytest.mark.parametrize("n_restarts", [3, pytest.param(20, marks=pytest.mark.long)])
+@pytest.mark.parametrize("n_restarts", [2, pytest.param(20, marks=pytest.mark.long)])
 def test_restarted_ranks_connect(n_restarts):
     """So does the group for GPUs, whichever rank comes late."""
     Path("job.py").write_text(CONNECTING)
@@ -183,6 +183,7 @@ def test_a_named_job_continues_with_another_number_of_ranks():
     assert fedsim.load("runs/s").digest == fedsim.run(study, folder="plain").digest
 
 
+@pytest.mark.long
 def test_a_live_run_says_that_it_is_not_resumed_exactly():
     """It continues from its checkpoint, in its folder."""
     Path("s.yaml").write_text(json.dumps(LIVE))

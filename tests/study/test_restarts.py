@@ -5,8 +5,10 @@ import shutil
 import uuid
 from itertools import count
 from pathlib import Path
+from unittest import mock
 
 import networkx as nx
+import numpy as np
 import pytest
 import torch
 from support.launching import cli
@@ -60,6 +62,7 @@ def start(tmp_path, monkeypatch):
                     monkeypatch.delenv(key)
         monkeypatch.setattr(job, "_PROCESS", uuid.uuid4().hex)
         monkeypatch.setattr(restarts, "_written", set())
+        monkeypatch.setattr(restarts, "_left", {})
 
     return imitate
 
@@ -139,6 +142,9 @@ def test_a_folder_without_results_is_used_again(start, monkeypatch):
         fedsim.run(PLAIN, cluster={"compute": {"gradient_seconds": 1, "speed": [1, 2, 3]}})
     assert rejection.value.folder == Path("runs/s-2")
     assert folders() == ["s"]
+    with pytest.raises(fedsim.InputError, match="links"):
+        fedsim.run(PLAIN, cluster={"compute": {"gradient_seconds": 1, "speed": [1, 2, 3]}}, folder="named")
+    assert not Path("named").exists()
 
 
 @pytest.mark.slow
@@ -148,7 +154,7 @@ def test_studies_and_tunings_continue(start, capsys, scenario, at, call):
     """They keep their folder, and have the digest of an uninterrupted one."""
 
     def stop(run, now, *_):
-        if now >= min(at, 1 if run == "cells" else at):
+        if now >= (1 if run == "cells" else at):
             raise KeyboardInterrupt
 
     plain = call(scenario, folder="plain")
@@ -403,3 +409,69 @@ def test_only_the_own_restart_removes_a_marker(start, monkeypatch, launcher, com
     start(launcher, 1)
     assert calls[command]().status == "finished"
     assert not list(Path("out").glob(".in-use*"))
+
+
+@pytest.mark.slow
+def test_lazy_layers_run_in_a_job(start):
+    """They have no initial weights that its mark could describe."""
+    digests = []
+    for number in (0, 1):
+        start("slurm", number)
+        problem = fedsim.Network(torch.nn.LazyLinear(2), (torch.ones(16, 3), torch.arange(16) % 2))
+        digests.append(fedsim.run(PLAIN, problem=problem, algorithm={"kind": "decentralized_sgd", "lr": 0.1}).digest)
+    assert (digests[1], folders()) == (digests[0], ["s"])
+
+
+def test_numbers_of_numpy_tell_calls_apart(start):
+    """In a requeued script that skips its finished calls, another seed does not pass for an edit of the file."""
+    for number, seed in enumerate(np.arange(2)):
+        start("slurm", number)
+        assert fedsim.run(written(PLAIN), seed=seed).settings["seed"] == seed
+
+
+@pytest.mark.slow
+def test_a_further_budget_after_a_finished_run_gets_a_warning(start, capsys):
+    """The script may have drawn a random seed. If it repeats its calls in their order, there is none."""
+    for number, seeds in enumerate([(1,), (1, 2), (3,)]):
+        start("slurm", number)
+        for seed in seeds:
+            fedsim.run(PRIVATE, seed=seed)
+        assert ("has spent a privacy budget in runs/s" in capsys.readouterr().err) == (number == 2)
+
+
+@pytest.mark.slow
+def test_a_mark_stays_in_its_folder(start):
+    """Neither a hook nor a copy for another cluster gets it."""
+
+    class Hook:
+        def __call__(self, *_):
+            pass
+
+        def end(self, run, files):
+            self.names = [file.name for file in files]
+
+    start("slurm")
+    hook = Hook()
+    first = fedsim.run(PLAIN, cluster={"file": "phones", "compute": {"gradient_seconds": 1}}, progress=hook)
+    assert "run.json" in hook.names
+    assert not any(name.startswith(".job") for name in hook.names)
+    copy = fedsim.run(first.folder, overrides={"cluster.compute.gradient_seconds": 2})
+    assert len(list(copy.folder.glob(".job-*"))) == 1
+
+
+def test_a_loop_of_calls_does_not_read_its_own_marks(start, monkeypatch):
+    """Otherwise, each call would take longer than the one before it."""
+    start("named")
+    fedsim.run(PLAIN)
+    monkeypatch.setattr(restarts, "_Mark", mock.Mock(wraps=restarts._Mark))
+    fedsim.run(PLAIN)
+    assert not any(call.kwargs for call in restarts._Mark.call_args_list)
+    assert folders() == ["s", "s-2"]
+
+
+def test_a_rank_that_cannot_load_its_file_waits_for_nobody(start, monkeypatch):
+    """The other hosts may have the file, and expect another message."""
+    start("named")
+    monkeypatch.setattr(restarts, "connected", None)
+    with pytest.raises(fedsim.InputError, match="missing"):
+        fedsim.run("missing.yaml")
