@@ -68,14 +68,14 @@ def path(folder, axes, kind="least_squares", as_arrays=False, sections=None, **k
     rng = np.random.default_rng(0)
     X = pd.DataFrame(rng.normal(size=(60, 30))).add_prefix("g")
     y = 2 * X.g0 - X.g1 + rng.normal(size=60)
-    y = y if kind == "least_squares" else (y > 0).astype(int)
+    y = (y > 0).astype(int) if kind == "logistic" else y
     X.assign(y=y).to_csv(folder / "table.csv", index=False)
     data = (X, y, keys) if as_arrays else {"kind": "csv", "file": str(folder / "table.csv"), "label": "y", **keys}
     term = {"composite": {"kind": "l1", "weight": 0.01}} if kind == "least_squares" else {}
     fedsim.sweep(
         topology={"kind": "complete", "n": 3},
         problem={"kind": kind, "data": data, **term},
-        algorithm={"kind": "dproxsgt", "eta": 0.04 if kind == "least_squares" else 0.5},
+        algorithm={"kind": "dproxsgt", "eta": 0.5 if kind == "logistic" else 0.04},
         schedule={"horizon": 200},
         record={"every": 100},
         sweep=axes,
@@ -116,6 +116,23 @@ def test_a_path_without_such_records_has_no_winner(tmp_path, axes, kind, as_arra
     assert "winner" not in table.attrs["outcomes"]
     assert any("problem.data.validation=0.2" in note for note in table.attrs["notes"])
     assert "no winner" in str(fedsim.plot(tmp_path / "path", out=tmp_path / "loss.png").notes)
+
+
+def test_a_ridge_path_is_not_judged_by_its_convergence(tmp_path):
+    """A strong penalty is nearest to its own optimum, but predicts worse."""
+    answer = path(tmp_path, {"problem.l2": [0.3, 10]}, "ridge", validation=0.3)
+    assert all(run.has("distance") for run in answer.result.runs)
+    assert answer.metric == "validation_loss"
+    assert list(answer.views[0].lines) == ["l2=0.3", "l2=10"]
+    assert not any("own optimum" in note for note in answer.notes)
+
+
+def test_a_ridge_path_without_held_out_records_says_what_it_compares(tmp_path):
+    """Convergence may be the user's question, so the ranking stays."""
+    answer = path(tmp_path, {"problem.l2": [0.3, 10]}, "ridge")
+    assert answer.metric == "distance"
+    for notes in (answer.notes, fedsim.compare(tmp_path / "path").attrs["notes"]):
+        assert sum("only compares convergence" in note for note in notes) == 1
 
 
 @pytest.mark.parametrize("section", ["select", "question"])
