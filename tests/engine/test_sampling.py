@@ -145,3 +145,13 @@ def test_a_batch_continues_the_shuffle_of_its_epoch():
     before = streams.shuffles.copy()
     assert (draw_in_run(sampling, streams, nodes, np.array([101]), records).indices >= 1000).all()
     assert np.count_nonzero(streams.shuffles != before) <= 2 * 4 + 1
+
+
+def test_kept_permutations_follow_a_changed_number_of_records():
+    """A problem whose nodes gain or lose records gets the batches of a new shuffle."""
+    streams, sampling = Streams(int(SEED)), Sampling(4, "epoch")
+    nodes, records = np.arange(3), np.array([20, 30, 40])
+    for step, change in enumerate([0, -9, 50]):
+        records += change
+        kept = draw_in_run(sampling, streams, nodes, np.full(3, step), records)
+        assert np.array_equal(kept.indices, draw(sampling, SEED, nodes, step, records).indices)
