@@ -64,7 +64,8 @@ class ADMM(SyncAlgorithm):
 
     Attributes:
         penalty: penalty parameter c. `auto` is `sqrt(L mu / (l2 ln))`, with the extreme positive eigenvalues of Lap. In
-            programs with a penalty rho and a relaxation of 1/2, the same method has `rho = 2 c`.
+            programs with a penalty rho and a relaxation of 1/2, `rho = 2 c` gives the same iterates over a perfect
+            channel. Only that relaxed form survives lost messages. The reference on channels has it as a recipe.
 
     Reference: Shi, Ling, Yuan, Wu & Yin, *On the linear convergence of the ADMM in decentralized consensus
     optimization*, IEEE Trans. Signal Process. 62(7), 2014.
@@ -78,6 +79,10 @@ class ADMM(SyncAlgorithm):
     kind: ClassVar[str] = "admm"
     goals: ClassVar[tuple[str, ...]] = ("minimum",)
     traits: ClassVar[Traits | None] = Traits("dim", exact=True)
+    other_messages: ClassVar[str] = (
+        "It sends its model to all neighbours, as Shi et al. do. The papers on relaxed ADMM, which survives losses,"
+        " send a variable for each edge"
+    )
     paper: ClassVar[str] = "Shi et al., IEEE Trans. Signal Process. 2014"
     needs: ClassVar[tuple[str, ...]] = ("edges", "laplacian", "L")
 

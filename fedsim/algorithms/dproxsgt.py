@@ -98,6 +98,9 @@ class DProxSGT(WithUpdateRule):
     nodes' data are very different. The points before mixing (`half`) are sparse. After mixing, an entry is 0 only if it
     is 0 at all neighbours.
 
+    Under a fixed `channel.delay`, a small step still reaches the minimiser of a smooth problem. With a non-smooth term,
+    the trackers do not tend to 0. A part of their sum is then always on its way, so the limit has too much penalty.
+
     Attributes:
         optimiser: rule for the steps of x along y. The default is plain steps. The alternatives are `{kind: sgd}` with
             the options momentum, nesterov and weight_decay, `{kind: adam}` and `{kind: adamw}`.
@@ -192,7 +195,7 @@ class DProxSGT(WithUpdateRule):
             after_prox, moments = self._proximal_step(s.x, unmixed_y, s.moments, k, f)
             x, y = await self._mix_both(after_prox, unmixed_y)
         else:  # atc (adapt, then combine): mix y, step along it, then mix x
-            y = await mixed(unmixed_y, self.gossip)
+            y = await mixed(unmixed_y, self.gossip, starts_at_zero=True)
             after_prox, moments = self._proximal_step(s.x, y, s.moments, k, f)
             del s.x, unmixed_y
             x = await mixed(after_prox, self.gossip)
@@ -207,7 +210,7 @@ class DProxSGT(WithUpdateRule):
 
     async def _mix_both(self, x: torch.Tensor, h: torch.Tensor) -> list[torch.Tensor]:
         """Return `W x` and `W h`. They are sent as one message, because neither depends on the other."""
-        both = await mixed(torch.cat([x, h], dim=1), self.gossip)
+        both = await mixed(torch.cat([x, h], dim=1), self.gossip, starts_at_zero=(False, True))
         return [part.contiguous() for part in both.tensor_split(2, dim=1)]
 
     async def final_model(self, s: TrackedState, f: Oracle) -> torch.Tensor:

@@ -23,11 +23,16 @@ def count_mixings(gossip: int | Auto, setting: Setting, method: str) -> int:
     return gossip
 
 
-async def mixed(message: Any, gossip: int | Auto, models: Sequence[bool] | None = None) -> Any:
-    """Average a message with the neighbours, `gossip` times in a row. `models` is the option of `Mix`."""
+async def mixed(
+    message: Any,
+    gossip: int | Auto,
+    models: Sequence[bool] | None = None,
+    starts_at_zero: bool | Sequence[bool] = False,
+) -> Any:
+    """Average a message with the neighbours, `gossip` times in a row. The other options are those of `Mix`."""
     assert gossip != "auto"  # `resolve` has replaced it by a number.
     for _ in range(gossip):
-        message = await Mix(message, models=models)
+        message = await Mix(message, models=models, starts_at_zero=starts_at_zero)
     return message
 
 

@@ -94,7 +94,7 @@ class DIFF2Gossip(PrivateOnGraph, DIFF2GD):
     The step size, the period and the share of the budget have no `auto`. A node's step contains noise that has not yet
     been averaged, so the stable period is shorter than with a server. Tracking is unstable at the step 1/L if W has an
     eigenvalue below -0.41, as on a torus. Use `mixing: {lazy: true}` there. Messages may be lost, but nodes must not
-    miss rounds.
+    miss rounds. With `l2`, the trackers do not tend to 0, so a `channel.delay` moves the limit.
 
     Attributes:
         eta: step size, a number or a schedule.
@@ -140,7 +140,7 @@ class DIFF2Gossip(PrivateOnGraph, DIFF2GD):
     async def round(self, s: Any, k: int, f: Oracle, rng: Draws) -> Any:
         """Update the private estimates, track their mean, and take a step along it."""
         v = await self.estimate(s, k, f)
-        y = await mixed(s.y + f.scale * (v - s.v), self.gossip)
+        y = await mixed(s.y + f.scale * (v - s.v), self.gossip, starts_at_zero=True)
         after_step, _ = await self.routine(s.x, y, k, f, rng)
         x = await mixed(after_step, self.gossip)
         return replace(s, x=x, x_before=s.x, v=v, y=y, candidate=x if k + 1 == s.chosen else s.candidate)

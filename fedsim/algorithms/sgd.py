@@ -319,7 +319,7 @@ class Deepstorm(SyncAlgorithm):
         new_gradient = clipped(f.gradient(x, batch), self.clip)
         # d estimates the node's gradient by recursive momentum, and y tracks the mean of d over the nodes.
         d = (1.0 - self.beta) * (s.d - old_gradient) + new_gradient
-        return DeepstormState(x, await Mix(s.y + d - s.d), d)
+        return DeepstormState(x, await Mix(s.y + d - s.d, starts_at_zero=True), d)
 
     def state_metrics(self, s: DeepstormState, f: Oracle) -> Mapping[str, torch.Tensor]:
         """Return the numbers of nonzero coordinates. The prox comes last, so `half`, the point after it, is x."""

@@ -5,7 +5,7 @@ with a block of rows and awaits requests (`requests.py`):
 
     async def round(self, s, k, f, rng):
         g = f.gradient(s.x, self.batch, rng)
-        y = await Mix(s.y + g - s.g)                          # tracks the mean gradient
+        y = await Mix(s.y + g - s.g, starts_at_zero=True)     # tracks the mean gradient
         x = await Mix(f.prox(s.x - self.eta * y, self.eta))
         return State(x, y, g)
 

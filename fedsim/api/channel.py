@@ -62,7 +62,8 @@ class Channel:
             of a loss, and its bytes count.
         delay: whole rounds that a message takes: a number, or `{min: 0, max: 3}` for a uniform one.
         missing: what a receiver uses if nothing newer has arrived since this exchange last ran: the newest message that
-            it has (`last`), its `own` value, or `zero`. Until a first message arrives, `last` means `own`.
+            it has (`last`), its `own` value, or `zero`. Until a first message arrives, `last` means `own`, but
+            `zero` for trackers.
     """
 
     noise: NonNegativeFloat = 0.0

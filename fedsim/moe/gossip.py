@@ -43,7 +43,7 @@ async def gossiped(
     All tensors are `[rows, layers, E]` on the CPU, and the message starts on `device`. `loads` are the hosts' own.
     """
     message = (offset + loads).to(device), bias.to(device)
-    y, mixed_bias = (part.cpu() for part in await Mix(message))
+    y, mixed_bias = (part.cpu() for part in await Mix(message, starts_at_zero=(True, False)))
     # The rule `sign` would turn the rounding error of a balanced load into a whole step.
     estimate = n * y
     whole = estimate.round()

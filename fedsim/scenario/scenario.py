@@ -91,6 +91,7 @@ class Scenario:
             absences, and schedules that count each node's gradients.
         predates_0_10: True for a run that a version before 0.10.0 started. It keeps its reading of files.
         predates_0_11: True for a run that a version before 0.11.0 started. It keeps its batches of metrics.
+        predates_0_12: True for a run that a version before 0.12.0 started. It keeps the rules of its channel.
     """
 
     name: str
@@ -124,6 +125,7 @@ class Scenario:
     predates_0_8: bool = False
     predates_0_10: bool = False
     predates_0_11: bool = False
+    predates_0_12: bool = False
     sets_timeout: bool = False
     sets_weights: bool = False
     node_hashes: Mapping[str, str] = field(default_factory=dict)
@@ -161,6 +163,7 @@ class Scenario:
             predates_0_8=facts.get("predates_0_8", True),
             predates_0_10=facts.get("predates_0_10", True),
             predates_0_11=facts.get("predates_0_11", True),
+            predates_0_12=facts.get("predates_0_12", True),
             pairs_by_name=facts["topology"].get("pairs_by_name", False),
             equalises_speeds=facts.get("equalises_speeds", False),
         )

@@ -103,6 +103,7 @@ def _with_fields_of_study(new: Scenario, old: Scenario) -> Scenario:
         predates_0_8=old.predates_0_8,
         predates_0_10=old.predates_0_10,
         predates_0_11=old.predates_0_11,
+        predates_0_12=old.predates_0_12,
         pairs_by_name=old.pairs_by_name,
         equalises_speeds=old.equalises_speeds,
     )

@@ -11,6 +11,8 @@ from support.runs import prepared_run
 
 import fedsim
 from fedsim.runtime.previews.state_memory import state_size
+from fedsim.scenario.load import load_study
+from fedsim.study.single_run import run_one
 from fedsim.testing.device_cases import BALANCED, EXPERTS
 from fedsim.tools.audit.audit import audit_run
 
@@ -256,3 +258,120 @@ def test_particles_are_a_method_on_a_graph_if_they_use_it(run):
         run(None, **on_graph, mixing={"lazy": True})
     with pytest.raises(fedsim.InputError, match="cbo sends none"):
         run({"drop": 0.5}, **with_server)
+
+
+# Trackers and running sums
+
+TRACKERS = [
+    *({"kind": "gradient_tracking", "order": order} for order in ("atc", "semi_atc", "diging")),
+    {"kind": "prox_gt_sa", "gossip": 2, "eta": 0.1},
+    {"kind": "k_gt", "local_steps": 2, "eta": 0.025},
+    {"kind": "cdproxsgt", "compress": {"kind": "top_k", "k": 2}, "gamma_x": 0.3, "gamma_y": 0.3},
+    {"kind": "beer", "compress": {"kind": "top_k", "k": 2}, "gamma": 0.3},
+    *({"kind": kind} for kind in ("dproxsgt", "deepstorm", "push_diging", "ab")),
+]
+LONG = {"schedule": {"horizon": 500}, "record": {"every": 500}}
+MINIMISER = (CURVATURES * CENTRES).sum(axis=0) / CURVATURES.sum(axis=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", TRACKERS, ids=lambda method: method["kind"] + method.get("order", ""))
+def test_tracking_is_exact_under_a_fixed_delay(run, method):
+    """A tracker gains no mass while its first messages are on their way."""
+    result = run({"delay": 1}, algorithm={"eta": 0.05} | method, **LONG)
+    assert np.allclose(models(result), MINIMISER, rtol=0, atol=1e-4)
+
+
+@pytest.mark.slow
+def test_diff2_without_noise_is_exact_under_a_fixed_delay(run):
+    """With `missing: own`, its tracker gains mass."""
+    records = np.random.default_rng(1).normal(size=(100, 3))
+    problem = {"kind": "least_squares", "l2": 0.0, "data": (records[:, :2], records[:, 2])}
+    method = {"kind": "diff2_gossip", "eta": 0.07, "gossip": 1, "restart_period": 8}
+    sections = {"problem": problem, "algorithm": method, **LONG}
+    assert run({"delay": 1}, **sections).last("distance") < 1e-10
+    assert run({"delay": 1, "missing": "own"}, **sections).last("distance") > 1e-5
+
+
+def tracked_with_delay(first_x, first_h, rounds):
+    """Return the models of semi_atc under `delay: 1`. Multiples of a node's values replace the first messages."""
+    x = y = last_g = np.zeros((N, DIM))
+    received = None
+    for _ in range(rounds):
+        g = CURVATURES * (x - CENTRES)
+        h = y + g - last_g
+        half = x - 0.1 * h
+        received = received or (2 * first_x * half, 2 * first_h * h)
+        x, y = (half + received[0]) / 3, (h + received[1]) / 3
+        received, last_g = (neighbours(half), neighbours(h)), g
+    return x
+
+
+SEMI_ATC = {"kind": "gradient_tracking", "order": "semi_atc", "eta": 0.1}
+
+
+@pytest.mark.parametrize(("missing", "factors"), [("last", (1, 0)), ("own", (1, 1)), ("zero", (0, 0))])
+def test_only_the_tracker_of_a_message_starts_at_zero(run, missing, factors):
+    """An explicit `own` or `zero` holds for both parts."""
+    result = run({"delay": 1, "missing": missing}, algorithm=SEMI_ATC)
+    assert np.allclose(models(result), tracked_with_delay(*factors, rounds=12), rtol=1e-12, atol=0)
+
+
+@pytest.mark.parametrize(("is_earlier", "first_h"), [(True, 1), (False, 0)])
+def test_a_run_of_an_earlier_version_keeps_its_first_messages(tmp_path, is_earlier, first_h):
+    """It also stores this rule for its next resumption."""
+    scenario = PLAIN | {"algorithm": SEMI_ATC, "channel": {"delay": 1}}
+    facts = fedsim.run(scenario, overrides=["schedule.horizon=1"], folder=tmp_path / "first").facts
+    if is_earlier:
+        facts = {key: value for key, value in facts.items() if key != "predates_0_12"}
+    with_rules = load_study(scenario).runs[0].with_rules_of(facts)
+    run_one(with_rules, tmp_path / "second")
+    result = fedsim.load(tmp_path / "second")
+    assert np.allclose(models(result), tracked_with_delay(1, first_h, rounds=12), rtol=1e-12, atol=0)
+    assert result.facts["predates_0_12"] == is_earlier
+
+
+@dataclass
+class Sums:
+    x: fedsim.Rows
+    mass: fedsim.Rows
+    sent: fedsim.Rows
+    received: fedsim.Rows
+
+
+@dataclass(frozen=True)
+class RobustPushSum(fedsim.SyncAlgorithm):
+    """Averages the centres of the nodes."""
+
+    async def start(self, x0, f, rng):
+        mass = torch.from_numpy(np.column_stack([CENTRES, np.ones(N)])[f.nodes])
+        return Sums(x0, mass, 0 * mass, 0 * mass)
+
+    async def round(self, s, k, f, rng):
+        sent = s.sent + s.mass
+        received = await fedsim.Mix(sent, "column", increments=False, starts_at_zero=True)
+        mass = received - s.received
+        return Sums(mass[:, :-1] / mass[:, -1:], mass, sent, received)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("channel", [{"drop": 0.2}, {"delay": 2}])
+def test_running_sums_survive_faults_on_a_directed_graph(run, channel):
+    """An explicit `increments=False` holds for the matrix "column"."""
+    graph = fedsim.Topology.from_arcs("unbalanced", N, [*((i, (i + 1) % N) for i in range(N)), (0, 2), (0, 3)])
+    result = run(channel, topology=graph, algorithm=RobustPushSum(), schedule={"horizon": 200}, record={"every": 200})
+    assert np.allclose(models(result), CENTRES.mean(axis=0), rtol=0, atol=1e-6)
+
+
+def test_admm_has_a_note_on_the_relaxed_form(run):
+    """Only that form survives losses."""
+    assert "relaxed ADMM" in str(run({"drop": 0.1}, algorithm={"kind": "admm"}).facts["notes"])
+
+
+@pytest.mark.slow
+def test_divergence_under_faults_names_the_channel_and_no_eigenvalue(run):
+    """Lazy mixing would diverge as well."""
+    ring = {"topology": {"kind": "ring", "n": 8}, "problem": {"kind": "quadratic", "dim": 3, "condition": 4}}
+    with pytest.raises(fedsim.Diverged, match="he channel is imperfect") as caught:
+        run({"drop": 0.1}, algorithm={"kind": "push_diging", "eta": 0.05}, schedule={"horizon": 400}, **ring)
+    assert "mixing.lazy" not in str(caught.value)

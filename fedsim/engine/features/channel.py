@@ -5,7 +5,7 @@ messages of its own arcs. An exchange is known by its position in the round, and
 messages in one of three ways, which the request declares:
 
     values      the newest one replaces the others, and `channel.missing` says what replaces a missing one
-    increments  each counts once when it arrives: `Mix(increments=True)`, the matrix "column", and the items of `Route`
+    increments  each counts once when it arrives: `Mix(increments=True)`, by default "column", and the items of `Route`
     copies      each is added to the receiver's copy of its sender, and these copies are mixed
 
 A message that arrives while its receiver is absent waits for it. So does a value whose arc is not in the round's graph.
@@ -52,13 +52,17 @@ NOTES = {
 
 
 class ImperfectChannel(Feature):
-    """Applies the faults of a `Channel` to the exchanges of all rounds. The start and observations stay exact."""
+    """Applies the faults of a `Channel` to the exchanges of all rounds. The start and observations stay exact.
+
+    A run that `predates_0_12` ignores `starts_at_zero`, and always treats the matrix "column" as increments.
+    """
 
     name: ClassVar[str] = "channel"
     row_names: ClassVar[frozenset[str]] = frozenset([SAVED_FIELD])
 
-    def __init__(self, channel: Channel, seed: int) -> None:
+    def __init__(self, channel: Channel, seed: int, predates_0_12: bool = False) -> None:
         self._channel = channel
+        self._predates_0_12 = predates_0_12
         self._seed = seed
         self._inboxes: dict[str, Inbox] = {}  # by the position of an exchange, or by the name of copies
         self._accepted_inboxes: dict[str, Inbox] = {}
@@ -149,12 +153,15 @@ class ImperfectChannel(Feature):
         if first.copies is not None:
             own = torch.cat([rows_for_receivers(request) for request in requests]).detach().numpy()
             addresses = self._updated_copies(first.name, inbox, plan, own, changes=sent[: len(own)])
-        elif first.increments or first.matrix == "column":
+        elif self._adds_up(first):
             arrived = self._arrived(inbox, first.rows)
             arcs, weights, addresses = arrived["arc"], arrived["weight"], inbox.addresses(arrived["slot"])
         else:
             slots = inbox.newest(arcs, run.round, keeps=self._channel.missing == "last")
-            addresses = np.repeat(addresses_of(own), np.diff(offsets))
+            stand_ins = own
+            if self._channel.missing == "last" and not self._predates_0_12 and (slots < 0).any():
+                stand_ins = np.where(_starts_at_zero(first, own.shape[1]), zeros, own)
+            addresses = np.repeat(addresses_of(stand_ins), np.diff(offsets))
             if self._channel.missing == "zero":
                 addresses[:] = zeros.ctypes.data
             addresses[slots >= 0] = inbox.addresses(slots[slots >= 0])
@@ -168,6 +175,11 @@ class ImperfectChannel(Feature):
             ]
         mixed = self._weighted_sums(plan, own, arcs, weights, addresses)
         return [mixed[rows] for rows in run.network.blocks]
+
+    def _adds_up(self, request: Mix | Gather) -> bool:
+        if request.increments is None or self._predates_0_12:
+            return bool(request.increments) or request.matrix == "column"
+        return request.increments
 
     def _routed(self, request: Route, answers: list[Routed]) -> list[Routed]:
         """Return the items that have arrived. Those of one sender are in the order in which it has sent them."""
@@ -322,6 +334,14 @@ class ImperfectChannel(Feature):
         if "exchanges" not in self._topics:
             notes.append(f"channel has no effect, because no round of {method} has sent a message to a neighbour")
         return notes
+
+
+def _starts_at_zero(request: Mix | Gather, width: int) -> NDArray[np.bool_]:
+    """Return the request's option `starts_at_zero` for each column of its joined message."""
+    flags = np.array(request.starts_at_zero, bool, ndmin=1)
+    if len(flags) == len(request._parts):
+        return flags.repeat([shape.numel() for shape, _ in request._parts])
+    return flags.repeat(width // len(flags))
 
 
 def _identity(request: Any) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import zlib
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -47,6 +48,13 @@ def refuse_misfit(request: Any, n_block_rows: int, n: int) -> None:
         if not shape or shape[0] != n_block_rows or not (is_tuple or len(shape) == 2):
             raise RunError(
                 f"{name} got the shape {tuple(shape)}. Give it [rows, dim], with the {n_block_rows} rows of this block"
+            )
+    if isinstance(flags := request.starts_at_zero, Sequence):
+        fits = len(flags) == len(parts) if is_tuple else flags and dense(parts[0]).shape[1] % len(flags) == 0
+        if not fits:
+            raise RunError(
+                f"{name} got starts_at_zero={flags}, which does not fit its message. Send a tuple, and give one truth"
+                " value for each part"
             )
         if name == "Mix" and values.dtype not in NUMPY_DTYPES:
             raise RunError(

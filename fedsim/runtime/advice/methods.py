@@ -210,11 +210,13 @@ def causes_of_divergence(p: Prepared, metric: str) -> list[Finding]:
             return [*of_speeds, Finding("the rule for unequal speeds is off", {"algorithm.equalise_speeds": "auto"})]
         return [*of_speeds, *_unsuitable_constants(p)]
 
-    of_mixing = unstable_mixing(p)
+    # Under faults, the eigenvalues of W do not decide whether a method is stable.
+    of_channel = [Finding("the channel is imperfect, which can make a method unstable at every step size", {})]
+    of_network = [*of_channel, *of_speeds] if p.scenario.imperfect_channel else [*of_speeds, *unstable_mixing(p)]
     step, L = step_of(p.algorithm), public_L(p)
     if not step:
         of_schedule = [Finding("try a schedule with smaller steps", {})] if _step_key(type(p.algorithm)) else []
-        return [*of_speeds, *of_mixing, *of_schedule]
+        return [*of_network, *of_schedule]
     key, suitable = name_of_step(p), suitable_step(p, L)
     if (automatic := _automatic_step(p)) and automatic < step:
         finding = Finding(f"the step size {step:.3g} is above the {automatic:.3g} of theory", {key: "auto"})
@@ -223,13 +225,13 @@ def causes_of_divergence(p: Prepared, metric: str) -> list[Finding]:
     elif p.setting.adversary is not None:
         finding = Finding("the run has Byzantine nodes. Try a robust method", {})
     elif p.scenario.imperfect_channel:
-        finding = Finding("the channel is imperfect, which can make a method unstable at every step size", {})
+        finding = None
     elif suitable or _may_lack_files(p) or p.setting.privacy is not None:  # A tuning would spend privacy.
         finding = Finding(f"the method is unstable at the step size {step:.3g}", {key: rounded(step / 10)})
     else:
         finding = Finding("no known constant bounds the step size, so it needs a tuning", tuning(p, step / 10, metric))
     is_large = L and step > 2 / L
-    return [*of_speeds, *of_mixing, finding, *([] if is_large else coarse_compressor(p))]
+    return [*of_network, *([finding] if finding else []), *([] if is_large else coarse_compressor(p))]
 
 
 def coarse_compressor(p: Prepared) -> list[Finding]:

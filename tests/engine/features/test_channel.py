@@ -341,3 +341,27 @@ def test_the_memory_does_not_grow_with_the_rounds(noise):
     for inbox in runner.feature("channel")._inboxes.values():
         assert len(inbox.messages) <= 4 * 2 * N
         assert len(inbox.values) <= 5 * (2 * N if noise else N) + 2 * N
+
+
+@pytest.mark.parametrize("request_type", [fedsim.Mix, fedsim.Gather])
+def test_declared_parts_start_at_zero(request_type):
+    """The parts have different widths. From the second round on, all have the neighbours' values."""
+
+    def script(k, nodes):
+        parts = torch.ones(len(nodes), 3, dtype=torch.float64), torch.ones(len(nodes), 1, dtype=torch.float64)
+        return [request_type(parts, starts_at_zero=(False, True))]
+
+    answers = answers_to(script, Channel(delay=1), rounds=2)
+    last_numbers = [[part.ravel()[-1] for part in answers[k, 0, 0]] for k in (0, 1)]
+    assert np.allclose(last_numbers, [[1, 0.5 if request_type is fedsim.Mix else 0], [1, 1]])
+
+
+@pytest.mark.parametrize("as_message", [lambda v: v, lambda v: (v, v, v)])
+def test_declared_parts_must_fit_the_message(as_message):
+    """This is also an error on a perfect channel."""
+
+    def script(k, nodes):
+        return [fedsim.Mix(as_message(torch.ones(len(nodes), 3)), starts_at_zero=(False, True))]
+
+    with pytest.raises(RunError, match="does not fit its message"):
+        answers_to(script, Channel(), rounds=1)
