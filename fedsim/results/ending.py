@@ -10,6 +10,9 @@ from typing import Any, Literal
 from fedsim.columns import CONDITIONS, column_of, recorded_as
 
 HORIZON_KEY = "schedule.horizon"
+# Parts of the notes of a finished run, by which a study recognises them.
+DIVERGES = ": the run diverges"
+DRIFTED_APART = "the nodes' models have drifted apart"
 _STORED_FIELDS = ("cause", "key", "bound", "is_upper", "would_exceed", "text")
 
 

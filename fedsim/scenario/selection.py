@@ -221,8 +221,7 @@ class Select:
     def goal(self) -> Goal | None:
         """The metric and the value of `to`; None if it is missing, or is not one metric with a finite number."""
         if isinstance(self.to, str):
-            metric, _, value = self.to.partition("=")
-            metric = metric.strip()
+            metric, _, value = split_target(self.to)
         elif isinstance(self.to, dict) and len(self.to) == 1:
             ((metric, value),) = self.to.items()
         else:
@@ -245,10 +244,16 @@ class Select:
             return self.best == "highest"
         return higher_is_better(self.compared_metric, self._directions)
 
-    def with_scores(self, record: Any) -> Select:
-        """Return a copy that knows the directions of the custom scores in the section `record`."""
+    def with_scores(self, record: Any, section: str = "select") -> Select:
+        """Return a copy that knows the directions of the custom scores in the section `record`.
+
+        Raises:
+            InputError: the sign in `to` contradicts the metric's direction. The message names the `section`.
+        """
         twin = copy(self)
         vars(twin)["_directions"] = score_directions(record)  # An ordinary assignment fails on a frozen dataclass.
+        if error := wrong_sign(self.to, twin.highest):
+            raise refusal([((section, "to"), error)])
         return twin
 
 
@@ -275,7 +280,26 @@ class DefaultQuestion:
 
     def as_facts(self, record: Any) -> dict[str, Any]:
         """Return the question as plain data for `study.json`. The section `record` has the directions of scores."""
-        return {**Select(**field_values(self)).with_scores(record).question, "is_default": True}
+        return {**Select(**field_values(self)).with_scores(record, "question").question, "is_default": True}
+
+
+def split_target(text: str) -> tuple[str, str, str]:
+    """Return the metric, the sign and the value of `loss=0.3`, or of `loss <= 0.3`, as answers print it."""
+    left, _, value = text.partition("=")
+    if left.endswith(("<", ">")):
+        return left[:-1].strip(), f"{left[-1]}=", value
+    return left.strip(), "=", value
+
+
+def wrong_sign(target: object, highest: bool) -> str:
+    """Return the text of an error if a target asks for the opposite of the metric's direction, or an empty text."""
+    if not isinstance(target, str):
+        return ""
+    metric, sign, value = split_target(target)
+    better, right_sign = ("higher", ">=") if highest else ("lower", "<=")
+    if sign in ("=", right_sign):
+        return ""
+    return f"got {target!r}, but {better} values of {metric} are better. Write {metric} {right_sign} {value.strip()}"
 
 
 def _error_in(key: str, text: str) -> InputError:

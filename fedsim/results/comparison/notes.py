@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from math import isfinite, isnan
 
@@ -16,15 +16,65 @@ from fedsim.results.comparison.choices import question_of_stop, stated_question
 from fedsim.results.comparison.curves import known_values, reaching_row, variants
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.standings import Doubt, judge
+from fedsim.results.ending import DIVERGES, DRIFTED_APART
+from fedsim.results.journal import DIVERGENCE_FACTORS
 from fedsim.results.result import Result, StudyResult
 from fedsim.scenario.selection import overlap_note
 
 DEGRADATION_FACTOR = 2  # factor between the tuned and the reported value from which a tuning has not carried over
+# The beginnings of the notes of a run that has finished, but got worse.
+_ON_DIVERGENCE = (DRIFTED_APART, *(f"{metric} grew from " for metric in DIVERGENCE_FACTORS))
 
 
 def notes_of(result: Result | StudyResult) -> list[str]:
-    """Return the warnings of a study and the notes of its runs, each once."""
-    return [*dict.fromkeys(note for part in (result, *result.runs) for note in part.facts.get("notes", ()))]
+    """Return the warnings of a study and the notes of its runs, each once. A variant has one note on divergence."""
+    notes = [*dict.fromkeys(note for part in (result, *result.runs) for note in part.facts.get("notes", ()))]
+    if isinstance(result, Result):
+        return notes
+    return [*(note for note in notes if not note.startswith(_ON_DIVERGENCE)), *_divergence_notes(result)]
+
+
+def _divergence_notes(study: StudyResult) -> Iterator[str]:
+    """Yield for each variant the number of seeds whose metrics grew or whose models drifted, and one seed's notes."""
+    for name, runs in variants(study).items():
+        symptoms = [[note for note in run.facts.get("notes", ()) if note.startswith(_ON_DIVERGENCE)] for run in runs]
+        affected = [(run, notes) for run, notes in zip(runs, symptoms, strict=True) if notes]
+        if not affected:
+            continue
+        n_diverged = sum(run.ending.has_drifted for run, _ in affected)
+        example, notes = max(affected, key=lambda pair: pair[0].ending.has_drifted)
+        # In a table, growth alone does not count as divergence.
+        text = "; ".join(note.replace(DIVERGES, "").removesuffix(".") for note in notes)
+        counted = f" ({n_diverged} counted as diverged)" if n_diverged else ""
+        yield f"{name} got worse on {len(affected)} of {len(runs)} seeds{counted}. On seed {example.seed}, {text}"
+
+
+def batch_notes(*results: Result | StudyResult) -> list[str]:
+    """Return a note if runs that are ranked, also in a tuning, had different batches of metrics."""
+    runs = [run for result in results for run in result.runs]
+    if not any("metric_batch" in run.facts for run in runs):
+        return []
+    runs += [
+        run for result in results if isinstance(result, StudyResult) and result.tuning for run in result.tuning.runs
+    ]
+    batches_by_panel: dict[str, list[Mapping[str, int]]] = {}
+    for run in runs:
+        if batch := run.facts.get("metric_batch"):
+            batches_by_panel.setdefault(run.facts.get("reported_as", {}).get("value", ""), []).append(batch)
+    unequal_sizes = []
+    for batches in batches_by_panel.values():
+        least = min(batch["size"] for batch in batches)
+        largest = max(min(batch["size"], batch["records"]) for batch in batches)
+        if least < largest:
+            unequal_sizes += [least, largest]
+    if not unequal_sizes:
+        return []
+    least, largest = min(unequal_sizes), max(unequal_sizes)
+    return [
+        f"The compared runs had different batches of metrics, of at most {least} to {largest} records. Their losses and"
+        " scores are not comparable if records affect each other, as with in-batch negatives. Set"
+        f" record.batch={least} to make them equal."
+    ]
 
 
 def message_notes(result: Result | StudyResult) -> list[str]:

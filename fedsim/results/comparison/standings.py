@@ -33,6 +33,7 @@ from fedsim.results.comparison.endings import (
 )
 from fedsim.results.comparison.origins import FIXED, Tuned
 from fedsim.results.comparison.question import (
+    CONFIRMING_SEEDS,
     MARGIN_OF_SEVERAL_NUMBERS,
     RELATIVE_COST_MARGIN,
     RELATIVE_VALUE_MARGIN,
@@ -83,7 +84,7 @@ class Standing:
         rank: its place, from 1.
         readings: the answers of its runs.
         spread: their quartiles, or the reason why there are none.
-        state: `beaten` by a margin and a significant test, or for lack of any answer. It is only `behind` if the luck
+        state: `beaten` by a margin and a confirmed lead, or for lack of any answer. It is only `behind` if the luck
             of one tuning may explain this. Otherwise, it is `tied` if its results are similar to the best ones, as
             those of the best variant are, or else `open`. A variant `without cost` is no rival for this question.
         p_value: of the two-sided paired t-test against the best variant, or NaN if there is no test.
@@ -93,6 +94,7 @@ class Standing:
         tuned: how its values were chosen.
         lead: that of the best variant over this one, if both have answers on all of several seeds.
         is_imprecise: whether most of its costs are only known between observations that are far apart.
+        always_trails: whether it is worse than the best variant on each of several seeds, and by the margin.
     """
 
     rank: int
@@ -106,6 +108,7 @@ class Standing:
     tuned: Tuned = FIXED
     lead: Lead | None = None
     is_imprecise: bool = False
+    always_trails: bool = False
 
     @property
     def runs(self) -> list[Result]:
@@ -229,24 +232,25 @@ def _judged_rivals(
     is_complete = {name: all(map(math.isfinite, answers)) for name, answers in field.answers.items()}
     # A final value from before the horizon of extended runs beats none, since its run may still get worse.
     can_beat = not (doubts[best] and question.is_final) and doubts[best].isdisjoint({Doubt.REFUTED, Doubt.NO_COST})
-    margin = RELATIVE_COST_MARGIN if question.compares_costs else RELATIVE_VALUE_MARGIN
-    best_median = median(field.answers[best])
 
     variants = {}
     for name, readings in field.readings.items():
         state, p_value = "open", math.nan
         lead = None
+        always_trails = False
         if is_complete[best]:
             has_answer = any(map(math.isfinite, field.answers[name]))
             advantages = _advantages(field.scores[best], field.scores[name])
             if name != best and has_answer:
-                p_value = _t_test(advantages)
+                p_value = _p_value(field.scores[best], field.scores[name])
                 lead = _lead(advantages, field.compares_ratios) if is_complete[name] else None
-            is_close = abs(median(field.answers[name]) - best_median) <= margin * abs(best_median)
-            is_worse = not has_answer or (not is_close and p_value < SIGNIFICANCE_LEVEL and fmean(advantages) > 0)
+            is_close = field.is_close(name)
+            always_trails = not is_close and _trails(field.scores[name], field.scores[best])
+            is_significant = not is_close and p_value < SIGNIFICANCE_LEVEL and fmean(advantages) > 0
+            is_worse = not has_answer or is_significant or (always_trails and len(advantages) >= CONFIRMING_SEEDS)
             if is_worse and can_beat and not doubts[name]:
                 state = "behind" if field.may_be_luck(name, origins) else "beaten"
-            elif is_complete[name] and (is_close or _is_within_noise(advantages)):
+            elif is_complete[name] and (is_close or (_is_within_noise(advantages) and not always_trails)):
                 state = "tied"
         variants[name] = Standing(
             rank=field.ranking.index(name) + 1,
@@ -259,8 +263,18 @@ def _judged_rivals(
             same_as=copies.get(name),
             tuned=origins[name],
             lead=lead,
+            always_trails=always_trails,
             is_imprecise=sum(_is_imprecise(question, reading) for reading in readings) > len(readings) / 2,
         )
+
+    # One very bad seed defeats the t-test. It must not put a rival above a variant that is better on every seed.
+    confirmed = {name: each.state for name, each in variants.items() if each.state in ("beaten", "behind")}
+    for name, standing in variants.items():
+        if name == best or name in confirmed or standing.doubts or field.is_close(name):
+            continue
+        if states := {state for other, state in confirmed.items() if _trails(field.scores[name], field.scores[other])}:
+            is_beaten = "beaten" in states and not field.may_be_luck(name, origins)
+            variants[name] = replace(standing, state="beaten" if is_beaten else "behind")
 
     # Costs that are only known roughly may hide a difference.
     rivals = Standings(question, variants).without_copies()
@@ -329,6 +343,12 @@ class _Field:
         final = self._question.about_final_value()
         final_values = [final.sign * final.value(run) for run in self._runs_by_variant[name]]
         return 1, median(math.inf if math.isnan(value) else value for value in final_values), 0
+
+    def is_close(self, name: str) -> bool:
+        """Return whether a variant's median is within the margin of the best one."""
+        margin = RELATIVE_COST_MARGIN if self._question.compares_costs else RELATIVE_VALUE_MARGIN
+        best_median = median(self.answers[self.ranking[0]])
+        return abs(median(self.answers[name]) - best_median) <= margin * abs(best_median)
 
     def may_be_luck(self, rival: str, origins: Mapping[str, Tuned]) -> bool:
         """Return whether a single tuning may explain the lead that the test has confirmed over a rival.
@@ -559,6 +579,22 @@ def _advantages(first: Scores, other: Scores) -> list[float]:
     differences = [score - first_by_seed[seed] for seed, score in other if seed in first_by_seed]
     largest = max((abs(difference) for difference in differences if math.isfinite(difference)), default=0.0)
     return [(largest or 1.0) if difference == math.inf else difference for difference in differences]
+
+
+def _trails(scores: Scores, others: Scores) -> bool:
+    """Return whether there are several common seeds, and a variant fails or is worse than another one on each."""
+    other_by_seed = dict(others)
+    pairs = [(score, other_by_seed[seed]) for seed, score in scores if seed in other_by_seed]
+    return len(pairs) > 1 and all(score > other or score == math.inf for score, other in pairs)
+
+
+def _p_value(first: Scores, other: Scores) -> float:
+    """Return the p-value of the t-test on the `_advantages`, or NaN unless both have answers on two common seeds.
+
+    Failed seeds would only repeat a single difference, which would seem to have no variance.
+    """
+    answered_seeds = {seed for seed, score in other if math.isfinite(score)} & dict(first).keys()
+    return _t_test(_advantages(first, other)) if len(answered_seeds) > 1 else math.nan
 
 
 def _is_within_noise(differences: Sequence[float]) -> bool:
