@@ -42,7 +42,7 @@ from fedsim.scenario.grid import value_as_text
 from fedsim.scenario.load import Study
 from fedsim.scenario.validate import is_too_large
 from fedsim.study.loading import Source, study_of
-from fedsim.study.plan import announce, fitted_to_problem
+from fedsim.study.plan import announce, fitted_to_problem, unrecorded_question
 from fedsim.study.refusals import advising
 from fedsim.study.variants import map_variants, notes_at_start
 from fedsim.system.debuggers import unseen
@@ -102,6 +102,7 @@ def _facts_of_variants(study: Study, precision: float, ranks: int | None) -> lis
         if run.tuned_on and run.cell and run.parent_variant not in stored:
             note = "the values above belong to the first cell of the tuning, which may select another one"
             facts["warnings"].append(note)
+        facts["warnings"] += unrecorded_question(study, p)
         return facts
 
     return map_variants(study, facts_of, shared={})

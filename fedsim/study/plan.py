@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -12,17 +13,20 @@ from fedsim.algorithms.private import PrivateAlgorithm
 from fedsim.algorithms.spaces import PERSONALISED, ROBUST, WORK, step_key
 from fedsim.api.search import Around, Scales
 from fedsim.api.traits import Traits
-from fedsim.columns import CLOCKS, count_of, recorded_as, score_in
-from fedsim.errors import InputError, Unsupported, few, printable
+from fedsim.columns import CLOCKS, column_of, count_of, recorded_as, score_in
+from fedsim.errors import InputError, Unsupported, did_you_mean, few, printable
 from fedsim.parallel.collectives import connected
+from fedsim.problems.held_out import records_of
 from fedsim.results.comparison.question import Question
 from fedsim.results.result import STUDY, StudyResult
 from fedsim.runtime.build import prepare, prepare_problem
 from fedsim.runtime.object_cache import trim
+from fedsim.runtime.observing.gauge import observer_of
 from fedsim.runtime.previews.rehearsal import rehearse
 from fedsim.runtime.setting import RunSetting
 from fedsim.scenario.baselines import by_reason, reason_without_location, refuse_left_out, scales_as_facts
 from fedsim.scenario.combinations import needs_server
+from fedsim.scenario.fingerprint import fingerprint
 from fedsim.scenario.grid import Axis, Range, count_cells, value_as_text
 from fedsim.scenario.learning_rate import LR
 from fedsim.scenario.load import Study, load_study
@@ -36,6 +40,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedsim.api.problem import Problem
+    from fedsim.runtime.prepared import Prepared
     from fedsim.scenario.scenario import Scenario
     from fedsim.topology.topology import Topology
 
@@ -48,6 +53,7 @@ COMPUTATION_COSTS = ("gradients", "samples", "dual_gradients", "hessian_products
 TRAFFIC = ("communications", "messages", "bytes", "bytes_up", "bytes_down", "exchanges")
 MOST_LISTED_VARIANTS = 40  # variants that the plan shows
 ANNOUNCED: set[str] = set()  # the notes that were printed before the latest study, which its result need not repeat
+_KEYS_OF_DATA = ("problem.data", "problem.partition", "problem.kind", "topology", "adversary")
 _MOST_LISTED_VALUES = 6  # values of an axis that the plan shows
 _ASSUMED_CONDITION_NUMBER = 10_000  # L / mu for the search spaces of a problem without a positive mu
 
@@ -61,9 +67,40 @@ def fitted_to_problem(study: Study, folder: Path | None = None, shared: dict[str
     Raises:
         InputError: the problem cannot be built, no variant remains, or a baseline named by the user does not apply.
     """
-    if not study.baselines or "survey" in study.source:  # A study with a survey has been fitted already.
-        return study
     object_cache = {} if shared is None else shared
+    # This comes first, because a problem that has been used may keep results, and then seems to differ.
+    candidates = step_keys_to_reduce(study) if study.uses_builtin_search else {}
+    equal_data = {variant for variant in candidates if _has_equal_data(study, variant, object_cache)}
+    if study.baselines and "survey" not in study.source:  # A study with a survey has been fitted already.
+        study = _with_fitted_baselines(study, folder, object_cache)
+    return replace(study, equal_data=study.equal_data | equal_data) if equal_data else study
+
+
+def _has_equal_data(study: Study, variant: str | None, object_cache: dict[str, Any]) -> bool:
+    """Return whether all data seeds of a variant give the same data and graph. All ranks call this together."""
+    # Only the first cell is built, which says nothing about cells with other data.
+    if any(key == "problem" or key.startswith(_KEYS_OF_DATA) for key in study.axes[variant]):
+        return False
+    run = _first_runs(study)[variant]
+    hashes = set()
+    for data_seed in _data_seeds(study, variant):
+        trim(object_cache)
+        try:
+            topology, _, problem = prepare_problem(replace(run, data_seed=data_seed), object_cache)
+        except InputError:  # The check of the variants, or the run with this seed, reports it.
+            return False
+        # A network also has initial weights, which are no data.
+        hashes.add((fingerprint(topology), fingerprint(records_of(problem) or problem)))
+        if max(connected().gather_objects(len(hashes))) > 1:
+            return False
+    return True
+
+
+def _data_seeds(study: Study, variant: str | None) -> list[int]:
+    return [*dict.fromkeys(run.data_seed for run in (*study.tuning, *study.runs) if run.parent_variant == variant)]
+
+
+def _with_fitted_baselines(study: Study, folder: Path | None, object_cache: dict[str, Any]) -> Study:
     scales = {}
     boxes: dict[str | None, Problem] = {}
     for variant, run in _first_runs(study).items():
@@ -221,8 +258,7 @@ def step_keys_to_reduce(study: Study) -> dict[str | None, str]:
     """
     keys = {}
     for variant, run in _first_runs(study).items():
-        data_seeds = {other.data_seed for other in (*study.tuning, *study.runs) if other.parent_variant == variant}
-        if len(data_seeds) == 1:
+        if len(_data_seeds(study, variant)) == 1 or variant in study.equal_data:
             continue
         algorithm = run.provided.algorithm or run.components["algorithm"]
         for key in (LR, f"algorithm.{step_key(type(algorithm))}"):
@@ -230,6 +266,35 @@ def step_keys_to_reduce(study: Study) -> dict[str | None, str]:
             if isinstance(axis, Around) and not axis.low:
                 keys[variant] = key
     return keys
+
+
+def notes_on_question(study: Study, object_cache: dict[str, Any]) -> list[str]:
+    """Return the notes of `unrecorded_question` on the first run of each variant, each once."""
+    first_runs: dict[str | None, Scenario] = {}
+    for run in study.runs if study.question.get("is_default") else ():
+        first_runs.setdefault(run.parent_variant or run.variant, run)
+    notes = []
+    for run in first_runs.values():
+        with suppress(InputError):  # Single cells may be invalid.
+            notes += unrecorded_question(study, prepare(run, object_cache))
+    return [*dict.fromkeys(notes)]
+
+
+def unrecorded_question(study: Study, prepared: Prepared) -> list[str]:
+    """Return a note if a run will not record the metric of the section `question`. That is no error."""
+    if not study.question.get("is_default"):
+        return []
+    metric = study.question["metric"]
+    observer = observer_of(prepared)
+    if metric in observer.names or metric in observer.quantities or column_of(metric).kind != "metric":
+        return []
+    # A method may record further quantities, which only its first state shows.
+    may_be_quantity = observer.quantities.exist and column_of(metric).of is None
+    condition = "Unless the method records it itself, the" if may_be_quantity else "The"
+    return [
+        f"question: {metric} is not among the recorded metrics{did_you_mean(metric, observer.names)}. {condition} study"
+        f" will answer another question. Add it to record.metrics, or use {few(observer.names)}"
+    ]
 
 
 def study_notes(study: Study) -> list[str]:

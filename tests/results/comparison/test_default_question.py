@@ -1,6 +1,7 @@
 """The section `question`, and what `fedsim run` prints around an answer."""
 
 import json
+from unittest import mock
 
 import pytest
 from support.written_results import study
@@ -179,3 +180,37 @@ def test_a_higher_score_ratio_is_better():
         load_study("paper/router-granite", overrides={"question": {"metric": "score_ratio"}}).question["best"]
         == "highest"
     )
+
+
+@pytest.mark.parametrize("section", ["question", "select"])
+def test_a_target_can_be_written_as_it_is_printed(section):
+    """The sign must be that of the metric's direction."""
+
+    def question(target):
+        return load_study(STUDY | {section: {"to": target, "cost": "bytes"}}).question
+
+    assert question("loss <= 0.3") == question("loss=0.3")
+    assert question("test_accuracy>=0.9") == question("test_accuracy=0.9")
+    with pytest.raises(fedsim.InputError, match=rf"{section}.to: .*lower values of loss are better. Write loss <= 0.3"):
+        question("loss >= 0.3")
+
+
+def test_compare_reads_a_target_as_it_is_printed(tmp_path):
+    """The opposite sign is an error."""
+    result = study(tmp_path, [("A", 0, [9, 2, 1]), ("B", 0, [9, 1, 1])])
+    assert fedsim.compare(result, to="loss <= 1").equals(fedsim.compare(result, to="loss=1"))
+    with pytest.raises(fedsim.InputError, match="Write loss <= 1"):
+        fedsim.compare(result, to="loss >= 1")
+
+
+@pytest.mark.parametrize(("metric", "is_wrong"), [("Loss", True), ("test_accuracy", True), ("loss", False)])
+def test_an_unrecorded_metric_of_a_question_is_reported_before_the_first_run(tmp_path, capsys, metric, is_wrong):
+    """A check reports it, too."""
+    scenario = STUDY | {"question": {"metric": metric}}
+    with mock.patch("fedsim.study.driver.simulate", side_effect=ZeroDivisionError), pytest.raises(ZeroDivisionError):
+        fedsim.run(scenario, folder=tmp_path)
+    note = f"question: {metric} is not among the recorded metrics"
+    assert (note in " ".join(capsys.readouterr().err.split())) == is_wrong
+    (tmp_path / "study.yaml").write_text(json.dumps(scenario))
+    checked = CliRunner().invoke(app, ["check", str(tmp_path / "study.yaml")])
+    assert (note in " ".join(checked.output.split())) == is_wrong
