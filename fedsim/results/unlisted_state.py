@@ -83,7 +83,8 @@ def _fingerprints(module: torch.nn.Module) -> dict[str, list[float]]:
     fingerprints = {}
     for path, value in Attributes({"model": module}, largest_array=0).objects.items():
         if isinstance(value, np.ndarray) and value.dtype.kind in "fiub":
-            numbers = value.flat[:: 1 + value.size // MOST_NUMBERS].astype(np.float64)
+            # Subclasses have their own arithmetic: `*` is the matrix product for a `numpy.matrix`.
+            numbers = np.asarray(value).flat[:: 1 + value.size // MOST_NUMBERS].astype(np.float64)
         elif type(value) is torch.Tensor and id(value) not in listed and _is_plain(value):
             row = as_row(value.detach())
             numbers = row[:: 1 + len(row) // MOST_NUMBERS].cpu().double().numpy()

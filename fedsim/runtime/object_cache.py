@@ -8,6 +8,8 @@ import pickle
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
@@ -22,18 +24,32 @@ from fedsim.system.shared_state import Variable
 RECENT_OBJECTS = 8  # The objects that were used last stay, whatever their size.
 MOST_BYTES = 512 << 20  # Older ones stay while all objects together have at most this size.
 MOST_SHARE_OF_MEMORY = 1 / 8  # for the workers of a machine together
-_SIZES = "sizes"  # the entry with the bytes of the other ones
 
 _numbers = itertools.count()
 _number_by_address: dict[int, int] = {}
+
+
+@dataclass
+class _Entry:
+    value: Any
+
+    @cached_property
+    def n_bytes(self) -> float | None:
+        """The size of the object's pickle, or None if it has none. No array is copied."""
+        scale = _Scale()
+        try:
+            scale.dump(self.value)
+        except Exception:  # The classes of a user may raise anything.
+            return None
+        return scale.n_bytes
 
 
 def cached(shared: dict[str, Any], key: tuple[Any, ...], build: Callable[[], Any]) -> Any:
     """Return the object of this key from those that a study shares, and build it if it is the first use."""
     name = repr(key)
     # The dictionary keeps the order of the last uses.
-    shared[name] = shared.pop(name) if name in shared else build()
-    return shared[name]
+    shared[name] = shared.pop(name) if name in shared else _Entry(build())
+    return shared[name].value
 
 
 def identity(value: object) -> int:
@@ -49,57 +65,41 @@ def trim(shared: dict[str, Any], n_recent: int = RECENT_OBJECTS) -> None:
 
     All ranks call this together. They keep the same objects, because they build them together.
     """
-    sizes = shared.pop(_SIZES, {})
     newest_first = [*reversed(shared)]
     outdated = []
     if len(newest_first) > n_recent:
         room = min(MOST_BYTES, MOST_SHARE_OF_MEMORY * memory() / free_cores())
         for age, name in enumerate(newest_first):
-            if name not in sizes:
-                sizes[name] = _bytes_of(shared[name], MOST_BYTES)
-            room -= sizes[name] or 0
-            if age >= n_recent and (sizes[name] is None or room < 0):
+            n_bytes = shared[name].n_bytes
+            room -= n_bytes or 0
+            if age >= n_recent and (n_bytes is None or room < 0):
                 outdated.append(age)
     for age in set(itertools.chain(*connected().gather_objects(outdated))):
         for name in newest_first[age : age + 1]:
             del shared[name]
-            sizes.pop(name, None)
-    shared[_SIZES] = sizes
-
-
-def _bytes_of(value: object, most: int) -> float | None:
-    """Return the size of an object's pickle, infinity above `most`, or None if it has none. No array is copied."""
-    scale = _Scale(most)
-    try:
-        scale.dump(value)
-    except Exception:  # The classes of a user may raise anything.
-        return math.inf if scale.n_bytes > most else None
-    return scale.n_bytes
 
 
 class _Scale(pickle.Pickler):
-    """Counts the bytes of an object, and raises `OverflowError` above a limit."""
+    """Counts the bytes of an object."""
 
-    def __init__(self, most: int) -> None:
+    def __init__(self) -> None:
         file: Any = SimpleNamespace(write=lambda data: self._add(len(data)))
         super().__init__(file, protocol=5, buffer_callback=lambda buffer: self._add(memoryview(buffer).nbytes))
-        self.n_bytes = 0
-        self._most = most
-        self._storages: set[int] = set()
+        self.n_bytes = 0.0
+        self._storages: set[torch.UntypedStorage] = set()
 
-    def _add(self, n_bytes: int) -> None:
+    def _add(self, n_bytes: float) -> None:
         self.n_bytes += n_bytes
-        if self.n_bytes > self._most:
-            raise OverflowError
 
     def reducer_override(self, obj: Any) -> Any:
         """Count an array by its storage and a function by its closure. Code and its variables exist in any case."""
         content = []
         if isinstance(obj, torch.Tensor) and obj.layout == torch.strided:
             storage = obj.untyped_storage()
-            if storage.data_ptr() not in self._storages:
-                self._storages.add(storage.data_ptr())
-                self._add(storage.nbytes() if obj.is_cpu else self._most + 1)  # The limit is not meant for a GPU.
+            # Asking for its address would duplicate a storage that is a copy on write.
+            if storage not in self._storages:
+                self._storages.add(storage)
+                self._add(storage.nbytes() if obj.is_cpu else math.inf)  # The limit is not meant for a GPU.
         elif isinstance(obj, np.ndarray) and not obj.dtype.hasobject:
             if isinstance(obj.base, np.ndarray | torch.Tensor):
                 content.append(obj.base)

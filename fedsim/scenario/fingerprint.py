@@ -79,7 +79,10 @@ def _values_to_hash(obj: Any) -> tuple[Any, ...] | None:
     if torch and isinstance(obj, torch.Tensor):
         from fedsim.system.tensor_bytes import tensor_bytes
 
-        data = tensor_bytes(obj)
+        # Once NumPy has seen a frozen weight, torch can no longer share its memory with the copies of a model.
+        is_frozen = isinstance(obj, torch.nn.Parameter) and not obj.requires_grad
+        is_shareable = is_frozen and obj.is_cpu and obj.layout == torch.strided and obj.untyped_storage().resizable()
+        data = tensor_bytes(obj.clone() if is_shareable else obj)
         return str(obj.dtype), tuple(obj.shape), obj.requires_grad, data
 
     # Modules, functions and classes, which a pickle would only name

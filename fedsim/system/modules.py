@@ -10,17 +10,22 @@ from functools import partial
 from itertools import chain
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
+from weakref import WeakValueDictionary
 
+import numpy as np
 import torch
 from torch.overrides import TorchFunctionMode
 
 from fedsim.system.authors import is_installed_file
+from fedsim.system.tensor_bytes import byte_blocks
 
 LONGEST = 10_000  # The items of larger containers, such as vocabularies and data sets, are not searched.
 ATOMS = type(None), bool, int, float, complex, str, bytes, type, ModuleType, torch.dtype, torch.device
 CONTAINERS = dict, list, deque, set, tuple
 # Objects of these packages manage their state themselves.
 FOREIGN = "torch.nn", "torch.jit", "torch.fx", "torch._", "logging", "threading", "_io", "tqdm"
+
+_latest_copies: WeakValueDictionary[int, torch.nn.Parameter] = WeakValueDictionary()  # by the id of their original
 
 
 def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = False) -> tuple[torch.nn.Module, Any]:
@@ -41,7 +46,7 @@ def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = Fal
         is_frozen = not parameter.requires_grad and type(parameter) is torch.nn.Parameter
         is_sparse = parameter.layout != torch.strided
         if is_frozen and (share_frozen or is_sparse):
-            memo[id(parameter)] = torch.nn.Parameter(copy_on_write(parameter.detach()), requires_grad=False)
+            memo[id(parameter)] = _frozen_copy(parameter)
     # `deepcopy` drops the hooks of parameters, so they are copied separately and attached at the end.
     hooks = [(p._backward_hooks or {}, p._post_accumulate_grad_hooks or {}) for p in model.parameters()]
 
@@ -78,6 +83,23 @@ def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = Fal
     return model_copy, loss_copy
 
 
+def _frozen_copy(parameter: torch.nn.Parameter) -> torch.nn.Parameter:
+    """Return a copy on write. If torch cannot share the memory, as that of a mapped file, the copies share theirs."""
+    if parameter.layout != torch.strided or parameter.untyped_storage().resizable():
+        return torch.nn.Parameter(copy_on_write(parameter.detach()), requires_grad=False)
+    earlier = _latest_copies.get(id(parameter))
+    source = earlier if earlier is not None and _have_equal_bytes(earlier, parameter) else parameter
+    copy = torch.nn.Parameter(copy_on_write(source.detach()), requires_grad=False)
+    _latest_copies[id(parameter)] = copy
+    return copy
+
+
+def _have_equal_bytes(a: torch.Tensor, b: torch.Tensor) -> bool:
+    if (a.shape, a.stride(), a.dtype, a.device) != (b.shape, b.stride(), b.dtype, b.device):
+        return False
+    return all(map(np.array_equal, byte_blocks(a), byte_blocks(b)))
+
+
 class HollowModule:
     """A copy of a module without the values of the dense parameters and buffers in its `state_dict`."""
 
@@ -85,9 +107,11 @@ class HollowModule:
         self._module, _ = copied(module, share_frozen=True)
         self._layouts: dict[str, torch.Tensor] = {}  # the shape, strides and type of each emptied tensor
         listed = self._module.state_dict(keep_vars=True)
+        # A class may share its tensors with its copies. They then also belong to the user's module.
+        shared = {id(tensor) for tensor in chain(module.parameters(), module.buffers())}
         for name, tensor in chain(self._module.named_parameters(), self._module.named_buffers()):
             is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
-            if is_plain and listed.get(name) is tensor:
+            if is_plain and listed.get(name) is tensor and id(tensor) not in shared:
                 self._layouts[name] = torch.empty_like(tensor, device="meta")
                 tensor.data = tensor.new_empty(0)
 

@@ -4,6 +4,7 @@ import gc
 import json
 import re
 import weakref
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -16,8 +17,10 @@ from torch.nn.utils.rnn import pad_sequence
 
 import fedsim
 from fedsim.errors import InputError, RunError
+from fedsim.problems.build import network_of
 from fedsim.problems.networks import metric_batches
 from fedsim.problems.networks.metric_batches import METRIC_BYTES, MetricBatches
+from fedsim.system.modules import copied
 
 X = (8 * torch.arange(64.0, dtype=torch.float64).reshape(16, 4).sin()).round()
 Y = (X[:, 0] > 0).long()
@@ -330,3 +333,72 @@ def test_a_sweep_whose_cells_fail_in_the_step_says_so(tmp_path, capsys):
         run(tmp_path / "tuning", **sections, select={"metric": "loss"})
     run(tmp_path / "grid", **sections)
     assert re.search("2 of 2 runs have failed.*mask", capsys.readouterr().err)
+
+
+# Objects that belong to the user
+
+
+class SharedByCopies(nn.Linear):
+    def __deepcopy__(self, memo):
+        return self
+
+
+def test_a_run_keeps_the_weights_that_a_module_shares_with_its_copies(tmp_path, monkeypatch):
+    """The trained model has them, too."""
+    monkeypatch.setattr("fedsim.results.models.LARGE_MODEL", 0)
+    backbone = SharedByCopies(4, 4, dtype=torch.float64).requires_grad_(False)
+    weight = backbone.weight.clone()
+    result = run(tmp_path, fedsim.Network(nn.Sequential(backbone, linear()), (X, Y)))
+    assert torch.equal(backbone.weight, weight)
+    assert torch.equal(result.model()[0].weight, weight)
+
+
+@pytest.mark.filterwarnings("ignore::PendingDeprecationWarning")
+def test_a_network_may_have_a_numpy_matrix(tmp_path):
+    """Its product is not elementwise."""
+    model = nn.Sequential(linear())
+    model.adjacency = np.asmatrix(np.eye(3))
+    assert run(tmp_path, fedsim.Network(model, (X, Y))).model()(X).shape == (16, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_mapped", [False, True])
+def test_the_cells_of_a_sweep_share_one_backbone(tmp_path, is_mapped):
+    """A copy on write stays marked after all others have left it, so the test compares addresses."""
+    if not hasattr(torch.Tensor, "const_data_ptr"):
+        pytest.skip("this version of torch cannot read the address of a copy on write")
+    backbone = nn.Linear(4, 4, dtype=torch.float64).requires_grad_(False)
+    if is_mapped:
+        torch.save(backbone.state_dict(), tmp_path / "weights.pt")
+        backbone.load_state_dict(torch.load(tmp_path / "weights.pt", mmap=True), assign=True)
+    problems = []
+    build = fedsim.Network.problem
+
+    def recording(*arguments):
+        problems.append(build(*arguments))
+        return problems[-1]
+
+    with mock.patch.object(fedsim.Network, "problem", recording):
+        problem = fedsim.Network(nn.Sequential(backbone, linear()), (X, Y))
+        run(tmp_path / "study", problem, sweep={"problem.l2": [k / 100 for k in range(1, 10)]})
+    assert len(problems) >= 9
+    assert len({network_of(each)._model[0].weight.const_data_ptr() for each in problems}) == 1
+
+
+def test_copies_of_unshareable_weights_follow_their_changes():
+    """An earlier copy only serves while it has the same bytes."""
+    values = np.ones((2, 2), np.float32)
+    layer = nn.Linear(2, 2)
+    layer.weight = nn.Parameter(torch.from_numpy(values), requires_grad=False)
+    first, _ = copied(layer, share_frozen=True)
+    values[1, 1] = 5
+    second, _ = copied(layer, share_frozen=True)
+    assert (first.weight.sum(), second.weight.sum()) == (4, 8)
+
+
+@pytest.mark.slow
+def test_a_tuning_warns_if_its_cells_had_different_batches_of_metrics(tmp_path, capsys):
+    """The reported runs alone all have the same batches."""
+    result = run(tmp_path, showing_its_batch(), sweep={"record.batch": [3, 6]}, select={"metric": "loss"})
+    assert "Set record.batch=3" in " ".join(capsys.readouterr().err.split())
+    assert "Set record.batch=3" in str(fedsim.answer(result).caveats)
