@@ -9,11 +9,24 @@ from typing import Any, get_args, get_type_hints
 
 from pydantic.fields import FieldInfo
 
+from fedsim.system.annotations import own_annotations
+
 
 @lru_cache(maxsize=1024)
-def annotations_of(cls: type) -> dict[str, Any]:
+def annotations_of(cls: type, include_extras: bool = True) -> dict[str, Any]:
     """Return the evaluated annotations of a class. Evaluating them takes longer than building a component."""
-    return get_type_hints(cls, include_extras=True)
+    try:
+        return get_type_hints(cls, include_extras=include_extras)
+    except NameError:
+        if not is_dataclass(cls):
+            raise
+    # A plain base such as `Problem` may name types that only a type checker imports. Its attributes are no keys.
+    hints = {}
+    for base in reversed(cls.__mro__):
+        if "__dataclass_fields__" in vars(base):
+            alone = type(base.__name__, (), {"__annotations__": own_annotations(base), "__module__": base.__module__})
+            hints |= get_type_hints(alone, include_extras=include_extras)
+    return hints
 
 
 def fields_by_key(cls: type) -> dict[str, Field[Any]]:
@@ -38,7 +51,7 @@ def dataclasses_in(hint: Any) -> Iterator[type]:
 @lru_cache(maxsize=1024)
 def kinds_of(cls: type) -> tuple[str, ...]:
     """Return the kinds that a dataclass accepts, such as `("sgd",)` for the field `kind: Literal["sgd"]`."""
-    annotation = get_type_hints(cls).get("kind")
+    annotation = annotations_of(cls, include_extras=False).get("kind")
     kinds: list[str] = []
     for argument in get_args(annotation):
         if isinstance(argument, str):

@@ -28,7 +28,7 @@ from fedsim.parallel.collectives import connected
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RunFolder
 from fedsim.study.pending import PAUSE_SECONDS, Until, allow_further_attempt, is_settled, update_if_unlocked
-from fedsim.study.shipment import Shipment, shipped
+from fedsim.study.shipment import OfScript, Shipment, shipped
 from fedsim.study.task import FORWARDED_VARIABLES, TASK_FILE, Task, advance, token_in
 from fedsim.system.locks import can_lock, is_abandoned
 
@@ -115,8 +115,10 @@ class Work:
     def add(self, runs: Mapping[Path, Scenario]) -> None:
         """Let further runs wait."""
         for folder, run in runs.items():
-            self.waiting[folder] = {name: vars(run.provided)[name] for name in run.objects}
-            self.has_script_objects |= bool(run.objects)
+            sections = {name: vars(run.provided)[name] for name in run.objects}
+            has_objects = bool(sections or run.score_functions)
+            self.waiting[folder] = OfScript(sections, run.score_functions) if has_objects else None
+            self.has_script_objects |= has_objects
 
     def runs_of(self, folder: Path) -> list[Path]:
         """Return the runs that a task would simulate next for this folder."""

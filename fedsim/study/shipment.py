@@ -15,7 +15,15 @@ from fedsim.components import user_code
 from fedsim.errors import InputError, RunError
 from fedsim.files import whole
 
-Objects = Mapping[str, Any]  # by folder: the objects that replace sections of a run, or the assignment of a search
+Objects = Mapping[str, Any]  # by folder: the `OfScript` of a run, if it has any, or the assignment of a search
+
+
+@dataclass(frozen=True)
+class OfScript:
+    """The Python objects that a run's folder lacks: those that replace sections, and those in `record.scores`."""
+
+    sections: Mapping[str, Any]
+    score_functions: Mapping[str, Any]
 
 
 @dataclass(frozen=True)

@@ -2,28 +2,29 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import platform
 import signal
 import threading
-from collections.abc import Mapping
-from contextlib import suppress
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim import __version__
 from fedsim.components.trust import RESTRICTIONS_VARIABLE
-from fedsim.errors import Stopped
+from fedsim.errors import Stopped, Unavailable
 from fedsim.parallel.machine import prepare
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RunFolder
 from fedsim.runtime.object_cache import RECENT_OBJECTS, trim
 from fedsim.runtime.user_hooks import HOOKS_ENV_VARIABLE
-from fedsim.study.pending import State, Until, claim, simulate_claimed
+from fedsim.study.pending import State, Until, claim, read_run_of_study, simulate_claimed
 from fedsim.study.search_task import REPORT, Assignment, carry
-from fedsim.study.shipment import Objects, Shipment
+from fedsim.study.shipment import Objects, OfScript, Shipment
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
@@ -78,7 +79,7 @@ def advance(task: Task) -> str:
     first = Path(task.folders[0])
     if not (RunFolder(first).has_run or (first / REPORT).exists()):
         return f"a worker on {platform.node()} cannot read {task.folders[0]}. Choose a folder on a shared disk"
-    with _ONE_AT_A_TIME, suppress(Stopped), stopped_on_sigterm("stopped"):
+    with _ONE_AT_A_TIME, _leaving_if_stopped(), stopped_on_sigterm("stopped"):
         # submitit announces the time limit with SIGUSR2. As SIGTERM, it makes the run save a checkpoint and stop.
         if "SUBMITIT_EXECUTOR" in os.environ and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGUSR2, lambda *_: signal.raise_signal(signal.SIGTERM))
@@ -98,13 +99,23 @@ def advance(task: Task) -> str:
 
         with task.shipment.opened(kept.shipped) as kept.shipped:
             for folder in task.folders:
-                needs = kept.shipped.get(folder, {})
+                needs = kept.shipped.get(folder)
                 simulate = partial(_simulate, task, kept.object_cache)
                 if isinstance(needs, Assignment):
                     carry(Path(folder), needs, simulate)
                 else:
-                    simulate(Path(folder), objects=needs)
+                    simulate(Path(folder), of_script=needs)
     return ""
+
+
+@contextmanager
+def _leaving_if_stopped() -> Iterator[None]:
+    """End the task after a signal. The worker of a pool exits, too, since a broken pool waits for that for ever."""
+    try:
+        yield
+    except Stopped:
+        if multiprocessing.parent_process() is not None:
+            os._exit(1)  # The pool would catch `SystemExit`, and keep the worker.
 
 
 def _simulate(
@@ -112,11 +123,11 @@ def _simulate(
     object_cache: dict[str, Any],
     folder: Path,
     scenario: Scenario | None = None,
-    objects: Mapping[str, Any] | None = None,
+    of_script: OfScript | None = None,
 ) -> State | None:
     """Simulate a run, and return the outcome of locking it. If it has already recorded an error, only return None.
 
-    Without its `scenario`, it is read from its folder, and gets the script's Python `objects`.
+    Without its `scenario`, it is read from its folder, and gets the Python objects `of_script`.
     """
     # The objects of a script stay in memory anyway, so problems that are built from them only stay if they are small.
     trim(object_cache, n_recent=0 if task.shipment.has_script_objects else RECENT_OBJECTS)
@@ -128,6 +139,10 @@ def _simulate(
         if state is State.ACQUIRED:
             with suppress(OSError):  # The run itself reports a full disk.
                 (folder / TASK_FILE).write_text(task.token, encoding="utf-8")
+            objects = of_script.sections if of_script else None
+            if of_script and of_script.score_functions:
+                with suppress(Unavailable):  # The simulation reads the folder again, and records this error.
+                    scenario = replace(read_run_of_study(folder, objects), score_functions=of_script.score_functions)
             simulate_claimed(folder, scenario, object_cache, until=task.until, objects=objects)
             (folder / TASK_FILE).unlink(missing_ok=True)
     return state
