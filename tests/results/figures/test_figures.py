@@ -319,3 +319,18 @@ def test_costs_of_different_size_have_a_logarithmic_axis(tmp_path):
     (axis,) = drawn.figure.axes
     assert axis.get_xscale() == "log"
     assert not np.isfinite(axis.transScale.transform((0.0, 1.0))[0])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("lowest", "ylim", "is_shared"), [(1e-20, None, False), (1e-20, (1e-5, 9), True), (1e-8, None, True)]
+)
+def test_panels_with_very_different_ranges_have_separate_axes(tmp_path, lowest, ylim, is_shared):
+    """Otherwise, the curves of the second panel would merge. The user's limits hold for all panels."""
+    runs = [
+        (title, 0, [1, 0.1, last], {"metric": "distance", "reported_as": {"method": "A", "value": title}})
+        for title, last in (("perfect", lowest), ("noisy", 1e-3))
+    ]
+    drawn = study(tmp_path / "s", runs, reported="channel").plot(against="bytes", ylim=ylim, out=tmp_path / "a.png")
+    first, second = drawn.figure.axes
+    assert (first.get_ylim() == second.get_ylim()) == is_shared
