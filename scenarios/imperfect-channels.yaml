@@ -3,11 +3,12 @@ name: imperfect-channels
 claim: >-
   With tuned values, no method withstands all three faults of a channel. On a perfect one, all but decentralised SGD
   reach a squared distance below 1e-16 in 400 rounds. Decentralised SGD ends between 1e-3 and 3e-3 on every channel,
-  which is the best result under noise and under losses. Under delays, only Push-DIGing does better (4e-11), but
-  under losses its weights vanish, and it makes no progress. CDProxSGT ends at 0.06 under noise and 0.15 under losses,
-  since noise and losses stay in its copies for ever. Its tuning then nearly switches the gossip of the tracker off.
-  Under losses, one seed of Push-DIGing blows up, so the test cannot confirm the lead over it. All methods get the same
-  rounds and one stored tuning on purpose, although notes ask for more. (One minute.)
+  which is the best result under noise and under losses. Under random delays, only Push-DIGing does better (4e-11), but
+  under losses its weights vanish, and it makes no progress. DProxSGT ends at 0.09 under losses and 0.15 under random
+  delays, since some messages of its tracker count twice and others never. CDProxSGT ends at 0.06 under noise and 0.15
+  under losses, since noise and losses stay in its copies for ever. Its tuning then nearly switches the gossip of the
+  tracker off. All methods get the same rounds and one stored tuning on purpose, although notes ask for more.
+  (One minute.)
 topology: {kind: ring, n: 8}
 problem:
   kind: logistic
@@ -46,14 +47,14 @@ baselines:
         push_diging: {algorithm.eta: 0.0483}
     - report: {channel: {drop: 0.1}}
       values:
-        dproxsgt: {algorithm.eta: 0.0171, algorithm.order: semi_atc}
+        dproxsgt: {algorithm.eta: 0.143, algorithm.order: atc}
         cdproxsgt: {algorithm.eta: 0.0817, algorithm.gamma_x: 0.0272, algorithm.gamma_y: 5.96e-06}
         decentralized_sgd: {algorithm.eta: 0.12, algorithm.order: step_first}
         extra: {algorithm.eta: 1.14}
         push_diging: {algorithm.eta: 1.04e-12}
     - report: {channel: {delay: {max: 3}}}
       values:
-        dproxsgt: {algorithm.eta: 0.0075, algorithm.order: semi_atc}
+        dproxsgt: {algorithm.eta: 0.0357, algorithm.order: atc}
         cdproxsgt: {algorithm.eta: 0.205, algorithm.gamma_x: 1.0, algorithm.gamma_y: 0.00117}
         decentralized_sgd: {algorithm.eta: 0.177, algorithm.order: step_first}
         extra: {algorithm.eta: 1.76}
