@@ -286,7 +286,7 @@ def test_tracking_is_exact_under_a_fixed_delay(run, method):
 def test_diff2_without_noise_is_exact_under_a_fixed_delay(run):
     """With `missing: own`, its tracker gains mass."""
     records = np.random.default_rng(1).normal(size=(100, 3))
-    problem = {"kind": "least_squares", "l2": 0.0, "data": (records[:, :2], records[:, 2])}
+    problem = {"kind": "least_squares", "data": (records[:, :2], records[:, 2])}
     method = {"kind": "diff2_gossip", "eta": 0.07, "gossip": 1, "restart_period": 8}
     sections = {"problem": problem, "algorithm": method, **LONG}
     assert run({"delay": 1}, **sections).last("distance") < 1e-10
