@@ -49,13 +49,6 @@ def refuse_misfit(request: Any, n_block_rows: int, n: int) -> None:
             raise RunError(
                 f"{name} got the shape {tuple(shape)}. Give it [rows, dim], with the {n_block_rows} rows of this block"
             )
-    if isinstance(flags := request.starts_at_zero, Sequence):
-        fits = len(flags) == len(parts) if is_tuple else flags and dense(parts[0]).shape[1] % len(flags) == 0
-        if not fits:
-            raise RunError(
-                f"{name} got starts_at_zero={flags}, which does not fit its message. Send a tuple, and give one truth"
-                " value for each part"
-            )
         if name == "Mix" and values.dtype not in NUMPY_DTYPES:
             raise RunError(
                 f"Mix got {values.dtype}. Give it float64 or float32; Sum and Gather accept other types, too"
@@ -77,6 +70,13 @@ def refuse_misfit(request: Any, n_block_rows: int, n: int) -> None:
             raise RunError(
                 f"{name} got rows of type {mask.dtype} and shape {mask.shape}. Give it a boolean mask of all nodes,"
                 f" ({n},)"
+            )
+    if isinstance(flags := request.starts_at_zero, Sequence):
+        fits = len(flags) == len(parts) if is_tuple else flags and dense(parts[0]).shape[1] % len(flags) == 0
+        if not fits:
+            raise RunError(
+                f"{name} got starts_at_zero={flags}, which does not fit its message. Send a tuple, and give one truth"
+                " value for each part"
             )
 
 
