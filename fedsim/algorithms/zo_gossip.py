@@ -143,10 +143,13 @@ class FZooSGossip(WithoutServer, FZooS):
         return TrackedFZooSState(**vars(await super().round(s, k, f, rng)))
 
     async def mean(self, v: Any, f: Oracle, last: torch.Tensor | None = None) -> Any:
-        return await mixed(v, self.gossip)
+        """Mix the tracker of the feature weights, if it has a message to itself."""
+        return await mixed(v, self.gossip, starts_at_zero=True)
 
     async def _averaged(self, message: Any, f: Oracle, models: Sequence[bool] | None = None) -> Any:
-        return await mixed(message, self.gossip, models)
+        # The tuple of a round has the points, the tracker and the likelihoods.
+        is_tracker = (False, True, False) if isinstance(message, tuple) else False
+        return await mixed(message, self.gossip, models, starts_at_zero=is_tracker)
 
     def _weights_to_send(self, weights: torch.Tensor, s: FZooSState) -> torch.Tensor:
         """Return `y + w - w-`. The last correction `s.delta` is `y - w-`."""
