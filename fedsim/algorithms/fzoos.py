@@ -460,8 +460,8 @@ class FZooS(Federated):
 
     def query_costs(self, setting: Setting) -> QueryCosts:
         per_round = self.per_round + 2 * self.safeguard
-        remedy = "lower algorithm.local_steps and algorithm.server_active"
-        if self.active > FEW_QUERIES["active"]:
+        remedy = f"lower algorithm.local_steps{', algorithm.active' if self.active else ''} and algorithm.server_active"
+        if self.active == FZooS.active:  # Another value is the user's own, which a preset would not replace.
             remedy = "set algorithm.preset: few_queries"
         at_start = (self.initial + (not self.repeat_query)) * setting.n
         return QueryCosts(per_round, self._n_participants(setting), remedy, at_start)

@@ -92,7 +92,10 @@ def resolve(
 
     # Two defaults depend on other sections: `start.kind` on the problem, and `problem.weights` on the method.
     if provided.problem is None:
-        has_own_start = written.get("problem", {}).get("kind") in KINDS_WITH_OWN_START
+        problem = written.get("problem", {})
+        # Without `problem.start`, a ranking keeps its released default, the lower bounds.
+        is_started_ranking = problem.get("kind") == "ranking" and problem.get("start") is not None
+        has_own_start = problem.get("kind") in KINDS_WITH_OWN_START or is_started_ranking
     else:
         has_own_start = provided.problem.own_start
     defaults = {

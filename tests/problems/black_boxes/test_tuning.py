@@ -53,6 +53,10 @@ def logged(x, node):
     return float(np.cos(np.arcsinh(x) + node).sum())
 
 
+def order(points, node):
+    return np.argsort([error(x, node) for x in points])
+
+
 def even(x):
     x[0] -= x[0] % 2
     return x
@@ -273,6 +277,19 @@ def test_small_probes_find_the_best_whole_numbers(algorithm):
     assert run.model().tolist() == [8, 3]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("start", "sections", "expected"),
+    [([3, 1e-3], {}, [3, 1e-3]), (None, {}, [1, 1e-6]), ([3, 1e-3], {"start": {"kind": "zeros"}}, [1, 1e-6])],
+)
+def test_a_ranking_begins_at_its_given_start(start, sections, expected):
+    """Without one, or with the `start: {kind: zeros}` of a released folder, it begins at the lower bounds."""
+    problem = NAMED | {"kind": "ranking", "function": "mine.py:order", "start": start}
+    method = {"kind": "zo_rank_sgd", "eta": 0.1, "mu": 0.05, "m": 4, "k": 2}
+    run = fedsim.run(scenario(problem, method, rounds=1, record={"metrics": ["x.*"]}, **sections))
+    assert run.metrics[["x.depth", "x.alpha"]].iloc[0].tolist() == pytest.approx(expected, rel=1e-12)
+
+
 @pytest.mark.parametrize("kind", ["gaussian", "sphere", "coordinate"])
 def test_finite_differences_reach_the_next_whole_number_and_keep_their_scale(kind):
     """Each probe changes the whole number that it moves, and a linear function keeps its slope."""
@@ -467,6 +484,13 @@ def test_a_run_announces_and_saves_the_note_on_its_budget(tmp_path):
     (note,) = notes_with("stop.queries:", fedsim.run("s.yaml"))
     assert "106 from each participant and 318 in total, after 33 at the start" in note
     assert note.endswith("at least 1623, or set algorithm.preset: few_queries")
+
+
+@pytest.mark.slow
+def test_the_note_on_a_budget_names_no_preset_that_cannot_help():
+    """If a given `active` makes the rounds of the preset expensive, the remedy is to lower it."""
+    (note,) = notes_with("stop.queries:", fedsim.run(scenario(algorithm=FEW | {"active": 3}, stop={"queries": 30})))
+    assert note.endswith("or lower algorithm.local_steps, algorithm.active and algorithm.server_active")
 
 
 @pytest.mark.parametrize("seed", range(5))
