@@ -31,7 +31,7 @@ Scenario = dict[str, Any]
 
 
 class Case(NamedTuple):
-    """A scenario, the horizons of its short and its long run, and its script as a function of the long run's metrics."""
+    """A scenario, the horizons of a short and a long run, and its script as a function of the long run's metrics."""
 
     scenario: Scenario
     short: int
