@@ -19,6 +19,7 @@ from fedsim.api.step_sizes import StepSize
 from fedsim.errors import InputError
 from fedsim.privacy.advisor import Advice, advise
 from fedsim.privacy.noise_multipliers import multipliers
+from fedsim.privacy.pairwise import secrets_of
 
 Share = Annotated[float, Field(gt=0, lt=1)]
 REFRESH = Charge("refresh")
@@ -334,14 +335,18 @@ class DIFF2GD(PrivateAlgorithm):
         return ()
 
 
-def noise_weight(setting: Setting) -> float:
+def noise_weight(setting: Setting, trust: str | None = None) -> float:
     """Return w such that the weighted sum over the workers has noise of the deviation `multiplier k radius w`.
 
     With a trusted server, w is the largest weight of a record. Otherwise, the variances of the workers' noise add up.
+    `trust` replaces that of the run.
     """
     privacy = setting.privacy
     assert privacy is not None
-    if privacy.trust == "local":
+    trust = trust or privacy.trust
+    if trust == "pairwise":
+        return setting.unit_weight * math.sqrt(secrets_of(setting).own.sum())
+    if trust == "local":
         return float(np.linalg.norm(setting.problem.shares / np.maximum(setting.records, 1)))
     # In a secure sum, the shares of the honest workers alone make up the noise of a trusted server.
     return setting.unit_weight * math.sqrt(setting.n / (privacy.honest or setting.n))

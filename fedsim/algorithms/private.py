@@ -12,6 +12,7 @@ import torch
 from fedsim.api.algorithm import Constant, Setting, SyncAlgorithm
 from fedsim.api.frozen import field_values
 from fedsim.api.privacy import MeanOfStarts, Planned, Privacy, refuse_contradictions
+from fedsim.components.registry import comes_with_fedsim
 from fedsim.errors import InputError
 from fedsim.privacy.noise_multipliers import multipliers, spent
 
@@ -28,6 +29,7 @@ class PrivateAlgorithm(SyncAlgorithm):
     on_device: ClassVar[bool] = False  # the noise, its generator and the privacy ledger are on the CPU
     unit: ClassVar[Literal["record", "user"]] = "record"  # what the algorithm protects: one record, or one worker
     only_sums: ClassVar[bool] = False  # whether workers do nothing but add to releases, so that they may be absent
+    supports_pairwise: ClassVar[bool] = False  # whether the proof in `privacy/pairwise.py` covers the algorithm
     radii: ClassVar[tuple[str, ...]] = ()  # options that bound the norm of the released values
     _common: bool = field(default=True, init=False, repr=False)
 
@@ -58,6 +60,11 @@ class PrivateAlgorithm(SyncAlgorithm):
             refuse_contradictions(setting.privacy, setting.n)
             self._check_protects_requested_unit(setting.privacy.unit)
             self._check_radii_are_set()
+            if setting.privacy.trust == "pairwise" and not (self.supports_pairwise and comes_with_fedsim(self)):
+                raise InputError(
+                    f"privacy.trust: pairwise only serves the built-in diff2_gossip and dp_gossip, but got"
+                    f" {self.called}. With a server, set trust: central or secagg, and otherwise local"
+                )
         return super().resolve(setting).derived(_common=setting.common_start)
 
     def _check_protects_requested_unit(self, unit: str) -> None:

@@ -1,7 +1,8 @@
 """Private methods on graphs: DIFF2 with tracking, and private decentralised SGD.
 
 Every node adds noise to its own mean of clipped terms. Messages, models and clipping radii depend on the records only
-through these noisy rows, so the accounting of `trust: local` holds for any graph and any number of mixings.
+through these noisy rows, so the accounting holds for any number of mixings. With `trust: local`, each row is private
+by itself. With `trust: pairwise`, most of its noise cancels with that of the neighbours (`privacy/pairwise.py`).
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import Any, ClassVar
 
 import torch
 
-from fedsim.algorithms.diff2 import DIFF2GD, DIFFERENCE, REFRESH
+from fedsim.algorithms.diff2 import DIFF2GD, DIFFERENCE, REFRESH, noise_weight
 from fedsim.algorithms.diff2 import Share as BudgetShare
 from fedsim.algorithms.mixings import count_mixings, many_mixings_notes, mixed
 from fedsim.algorithms.private import PrivateAlgorithm, radius
@@ -19,11 +20,14 @@ from fedsim.algorithms.private_sgd import DPSGD
 from fedsim.api.algorithm import Auto, Constant, Draws, Oracle, Provenance, Setting
 from fedsim.api.privacy import Perturb, Spend
 from fedsim.api.ranges import Count, Share
-from fedsim.api.requests import Rows, Shared
+from fedsim.api.requests import Collect, Rows, Shared
 from fedsim.api.rows import squares
 from fedsim.api.step_sizes import StepSize
 from fedsim.api.traits import Traits
 from fedsim.errors import InputError
+from fedsim.privacy.pairwise import secrets_of
+
+LEAST_GAIN = 4 / 3  # the factor in the variance of the mean below which pairwise noise is not worth its mixings
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,22 +41,77 @@ class PrivateOnGraph(PrivateAlgorithm):
 
     needs: ClassVar[tuple[str, ...]] = ("edges", "mixing")
     only_sums: ClassVar[bool] = False
+    supports_pairwise: ClassVar[bool] = True
     provenance: ClassVar[Provenance] = "extension"
 
     gossip: Count | Auto = 1
 
     def resolve(self, setting: Setting) -> Any:
         """Set the number of mixings. Raise an error for a trust model that needs a server."""
+        if _is_pairwise(setting):
+            setting.require("privacy.trust: pairwise", "undirected")
         resolved = super().resolve(setting)
-        if setting.privacy is not None and setting.privacy.trust != "local":
+        if setting.privacy is not None and setting.privacy.trust not in ("local", "pairwise"):
             raise InputError(
                 f"privacy.trust: got {setting.privacy.trust}, but {self.called} has no server that adds noise or hides"
-                " messages in a sum, so each message must be private by itself. Set trust: local"
+                " messages in a sum, so the nodes must add the noise. Set trust: local or pairwise"
             )
+        if _is_pairwise(setting):
+            _refuse_uncovered_cases(setting)
+            secrets_of(setting)  # It rejects graphs that it cannot calibrate.
         return resolved.derived(gossip=count_mixings(self.gossip, setting, self.called))
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
-        return *super().notes(setting), *many_mixings_notes(self.gossip, setting)
+        notes = [*super().notes(setting), *many_mixings_notes(self.gossip, setting)]
+        if not _is_pairwise(setting):
+            return tuple(notes)
+        pairwise, local = _variances_of_mean(setting)
+        if local < LEAST_GAIN * pairwise:
+            notes.append(
+                f"privacy.trust: pairwise gains little or nothing here: the mean has {pairwise:.3g} times a trusted"
+                f" server's variance, and {local:.3g} times with trust: local. Use a graph that colluding nodes cannot"
+                " cut into small parts, and problem.weights: samples if the nodes have unequal numbers of records"
+            )
+        elif not setting.mixing_changes and setting.known_mixing_gap:
+            enough = count_mixings("auto", setting, self.called)
+            if int(self.gossip) < enough:
+                notes.append(
+                    f"algorithm.gossip: got {self.gossip}, but the noise of trust: pairwise only cancels after about"
+                    f" {enough:,} mixings. With fewer, it can be worse than local noise. Set gossip: auto"
+                )
+        return tuple(notes)
+
+    def constants(self, setting: Setting) -> tuple[Constant, ...]:
+        if not _is_pairwise(setting):
+            return super().constants(setting)
+        pairwise, local = _variances_of_mean(setting)
+        return (
+            *super().constants(setting),
+            Constant("pairwise noise", pairwise, "variance in the mean of the nodes, over that of a trusted server"),
+            Constant("local noise", local, "the same with trust: local"),
+        )
+
+
+def _is_pairwise(setting: Setting) -> bool:
+    return setting.privacy is not None and setting.privacy.trust == "pairwise"
+
+
+def _variances_of_mean(setting: Setting) -> tuple[float, float]:
+    """Return the variances of pairwise and of local noise in the weighted mean, relative to a trusted server's."""
+    of_server = setting.unit_weight**2
+    return noise_weight(setting) ** 2 / of_server, noise_weight(setting, "local") ** 2 / of_server
+
+
+def _refuse_uncovered_cases(setting: Setting) -> None:
+    """Raise InputError for settings in which pairwise noise has no proof, or cannot cancel."""
+    obstacles = {
+        "a node with the weight 0, which cannot add its share of the noise": not setting.problem.shares.all(),
+        "local layers, whose noise cannot cancel because they are never sent": setting.problem.local_dim > 0,
+        "an adversary, since all nodes must follow the protocol": setting.adversary is not None,
+    }
+    for obstacle, is_present in obstacles.items():
+        if is_present:
+            raise InputError(f"privacy.trust: pairwise does not support {obstacle}. Set trust: local")
 
 
 @dataclass
@@ -87,9 +146,10 @@ class DIFF2Gossip(PrivateOnGraph, DIFF2GD):
         otherwise:             v_i = v_i- + mean clip(grad l(x_i, z) - grad l(x_i-, z), C2 |x_i - x_i-|) + noise
         y = W (y + n w (v - v-)),    x = W (x - eta (y + l2 x))
 
-    A minus marks the values of the round before, and y and v- start at 0. The method needs `privacy.trust: local`, and
-    its guarantee holds against anyone who reads all messages. If all mixing weights are 1/n and the nodes start
-    together, it is `diff2_gd` with this trust.
+    A minus marks the values of the round before, and y and v- start at 0. The guarantee holds against anyone who
+    reads all messages. If all mixing weights are 1/n and the nodes start together, the method is `diff2_gd` with
+    `privacy.trust: local`, which is its default. With `pairwise`, the noise of a difference follows the largest radius
+    of all nodes. That maximum costs as much as a sum of one number, and is the only step that leaves the edges.
 
     The step size, the period and the share of the budget have no `auto`. A node's step contains noise that has not yet
     been averaged, so the stable period is shorter than with a server. Tracking is unstable at the step 1/L if W has an
@@ -114,13 +174,14 @@ class DIFF2Gossip(PrivateOnGraph, DIFF2GD):
     eta: StepSize
     restart_period: Count = field()  # pyright: ignore[reportGeneralTypeIssues]
     refresh_share: BudgetShare = 0.8
+    _has_common_radius: bool = field(default=False, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Any:
         """Raise an error for `auto`, whose formulas only hold with a server."""
         for key in ("eta", "restart_period", "refresh_share"):
             if getattr(self, key) == "auto":
                 raise InputError(f"algorithm.{key}: got auto, whose formula only holds with a server. Give a number")
-        return super().resolve(setting)
+        return super().resolve(setting).derived(_has_common_radius=_is_pairwise(setting))
 
     def _recommend_period_and_share(self, setting: Setting) -> None:
         return None
@@ -156,6 +217,10 @@ class DIFF2Gossip(PrivateOnGraph, DIFF2GD):
         if self.clip_diff is not None:
             radii *= squares(s.x - s.x_before).sqrt()[:, None]
         differences = f.clipped(s.x, self._clipping_rule(radii), before=s.x_before)
+        if self._has_common_radius:
+            # A node hides in the noise of all others, so all of them must cover the largest radius. The radii follow
+            # from earlier noisy rows, and are public.
+            radii = (await Collect(radii, _largest)).expand_as(radii)
         return s.v + await Perturb(k, differences, DIFFERENCE, radii)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
@@ -181,7 +246,7 @@ class DPGossip(PrivateOnGraph, DPSGD):
 
         v_i = (1/(q n_i)) sum_{z in B_i} clip(grad l(x_i, z), C) + noise,    x = W (x - eta (n w v + l2 x))
 
-    The method needs `privacy.trust: local`, and its guarantee holds against anyone who reads all messages. It has no
+    `privacy.trust` is `local` or `pairwise`, and the guarantee holds against anyone who reads all messages. There is no
     tracking, so different data keep it in a neighbourhood of the minimiser even without noise.
 
     Attributes:
@@ -209,6 +274,10 @@ class DPGossip(PrivateOnGraph, DPSGD):
         v = await Perturb(k, gradients, self.charge, _equal_radii(self.clip_grad, f))
         x, moments = self.optimiser(s.x, f.scale * v + f.regular_gradient(s.x), s.moments, k, self.eta)
         return ModelState(await mixed(x, self.gossip), moments)
+
+
+def _largest(rows: torch.Tensor) -> torch.Tensor:
+    return rows.amax(dim=0)
 
 
 def _equal_radii(value: float | None, f: Oracle) -> torch.Tensor:

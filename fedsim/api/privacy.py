@@ -7,12 +7,13 @@ the noise that the trust model requires, and computes the sums.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import Field
 
-from fedsim.api.ranges import Count, Positive
+from fedsim.api.frozen import ADDED_LATER
+from fedsim.api.ranges import Count, NonNegativeInt, Positive
 from fedsim.api.requests import Mean, Request
 from fedsim.errors import InputError
 
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 Relation = Literal["replace_one", "zero_out", "add_remove"]
-Trust = Literal["central", "secagg", "local"]
+Trust = Literal["central", "secagg", "local", "pairwise"]
 
 
 @dataclass(frozen=True)
@@ -38,12 +39,17 @@ class Privacy:
             sets its contribution to zero and keeps all sizes, and `add_remove` adds or removes it.
         trust: trust model. With `central`, the server sees the messages and adds the noise. With `secagg` (secure
             aggregation), workers add shares of the noise and the server only sees sums. With `local`, every single
-            message is private. Methods on graphs only support `local`, which is their default.
+            message is private. With `pairwise`, neighbours add opposite noise from a common secret, which cancels in
+            the mean. Methods on graphs support `local`, which is their default, and `pairwise`.
         honest: number of workers that certainly add their share of the noise, by default all. Needs `secagg`.
         calibration: `exact`, or `paper` for the closed formula of the DIFF2 paper. The latter is for comparisons, and
             needs `replace_one` and `central`.
         secure_noise: take the random numbers of noise and secret sampling from the operating system. The run is then
             not reproducible.
+        colluding: number of nodes that may pool their secrets with a reader of all messages, by default 1. Needs
+            `pairwise`.
+        excess: the share by which the variance of the mean exceeds the least possible one, by default 0.4. A smaller
+            value needs more noise on the edges, and so more mixings. Needs `pairwise`.
     """
 
     delta: Annotated[float, Field(gt=0, lt=1)]
@@ -55,6 +61,8 @@ class Privacy:
     honest: Count | None = None
     calibration: Literal["exact", "paper"] = "exact"
     secure_noise: bool = False
+    colluding: NonNegativeInt | None = field(default=None, metadata=ADDED_LATER)
+    excess: Annotated[float, Field(ge=0.01, allow_inf_nan=False)] | None = field(default=None, metadata=ADDED_LATER)
 
     @property
     def factor(self) -> int:
@@ -75,6 +83,14 @@ def refuse_contradictions(p: Privacy, n: int) -> None:
         raise InputError(
             f"privacy.honest: got {p.honest} with trust {p.trust!r} and {n} workers. This is the number of "
             f"workers that certainly add their share of the noise, and needs trust: secagg. Use at most {n}"
+        )
+    for key in ("colluding", "excess"):
+        if getattr(p, key) is not None and p.trust != "pairwise":
+            raise InputError(f"privacy.{key}: has no effect with trust {p.trust!r}. Set trust: pairwise, or remove it")
+    if p.trust == "pairwise" and p.secure_noise:
+        raise InputError(
+            "privacy.secure_noise: the secrets of trust: pairwise are only simulated, and follow from the seed. To"
+            " protect real data, set trust: local"
         )
     if p.calibration == "paper" and (p.epsilon is None or p.relation != "replace_one" or p.unit != "record"):
         raise InputError(

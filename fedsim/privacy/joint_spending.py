@@ -13,6 +13,7 @@ from fedsim.privacy.ledger import FILE, Entry, Ledger, read, without_incomplete_
 from fedsim.privacy.sampled import Events, total_epsilon
 
 SAME = ("unit", "relation", "delta")
+TRUSTS = ("central", "secagg", "pairwise", "local")  # from the weakest guarantee to the strongest
 
 
 def refuse_mixtures(sections: Iterable[tuple[str, dict[str, Any] | None]]) -> None:
@@ -54,7 +55,12 @@ def composed(folders: Sequence[Path]) -> dict[str, Any] | None:
     epsilon = total_epsilon(_joint_events(ledgers), header["delta"], header["relation"])
     # Every run without a usable ledger counts as unprotected, even if its file is only empty.
     n_unprotected = len(folders) - len(ledgers)
+    assumptions: dict[str, Any] = {}
+    if colluding := [header["colluding"] for header, _ in ledgers if "colluding" in header]:
+        assumptions["trust"] = min((header["trust"] for header, _ in ledgers), key=TRUSTS.index)
+        assumptions["colluding"] = min(colluding)
     return {
+        **assumptions,
         "unit": header["unit"],
         "relation": header["relation"],
         "delta": header["delta"],

@@ -27,6 +27,8 @@ def _lines_of_study(privacy: dict[str, Any]) -> list[str]:
     """Return the joint guarantee of a study's private runs, and a warning if it has other runs."""
     guarantee = _guarantee_text(privacy, "epsilon_of_private_runs")
     lines = [f"privacy  {guarantee} for all {privacy['runs']} private runs on the same data together"]
+    if "colluding" in privacy:
+        lines.append(f"         {weakest_assumptions(privacy)}")
     if privacy["unprotected_runs"]:
         lines.append(
             f"         no guarantee for the whole study, because {privacy['unprotected_runs']} runs are not private"
@@ -37,12 +39,31 @@ def _lines_of_study(privacy: dict[str, Any]) -> list[str]:
 def _lines_of_run(privacy: dict[str, Any]) -> list[str]:
     """Return the guarantee of a run, from whom it protects, and what it does not cover."""
     server = "but not from the server" if math.isinf(privacy["epsilon_server"]) else "including the server"
+    protection = f"protects from everyone who receives the models, {server} (trust: {privacy['trust']})"
+    if "colluding" in privacy:
+        protection = f"{pairwise_protection(privacy['colluding'])} (trust: pairwise, colluding: {privacy['colluding']})"
     return [
         f"privacy  {_guarantee_text(privacy, 'epsilon')}, if one {privacy['unit']} {MEANING[privacy['relation']]}",
-        f"         protects from everyone who receives the models, {server} (trust: {privacy['trust']})",
+        f"         {protection}",
         f"         noise: {privacy['noise']}",
         "         not covered: metrics on the data, and the choice of hyper-parameters",
     ]
+
+
+def pairwise_protection(colluding: int) -> str:
+    """Return the observers from whom `trust: pairwise` protects."""
+    if colluding == 0:
+        return "protects from an outsider who reads all messages, but no node is protected from another"
+    nodes = "one curious node" if colluding == 1 else f"{colluding} colluding nodes"
+    return f"protects from any {nodes} that also read{'s' * (colluding == 1)} all messages"
+
+
+def weakest_assumptions(total: dict[str, Any]) -> str:
+    """Return the limits of the joint guarantee of a study that has pairwise noise."""
+    limits = f"the weakest trust is {total['trust']}, and the smallest colluding is {total['colluding']}"
+    if total["colluding"] == 0:
+        limits += ", so no node is protected from another"
+    return f"{limits}. The secrets of the edges are simulated"
 
 
 def _guarantee_text(privacy: dict[str, Any], epsilon_key: str) -> str:

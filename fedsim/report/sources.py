@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.columns import rounded_up, with_guarantee_kept
 from fedsim.errors import few
 from fedsim.privacy.statement import MEANING as RELATIONS
+from fedsim.privacy.statement import pairwise_protection, weakest_assumptions
 from fedsim.report.parts import Table, setting_text, text_of
 from fedsim.report.runs import first_run_by_variant
 from fedsim.results.result import guarantee_in
@@ -127,6 +128,9 @@ def privacy(result: Result | StudyResult) -> tuple[list[str], list[Table]]:
     if not private_runs:
         return [], []
     lines = _total_privacy_lines(result.facts.get("privacy") or {})
+    sizes_of_coalitions = {run.facts["privacy"].get("colluding") for run in private_runs.values()} - {None}
+    for colluding in sorted(sizes_of_coalitions):
+        lines.append(f"With colluding: {colluding}, pairwise noise {pairwise_protection(colluding)}.")
     unprotected = [name for name in first_run_by_variant(result) if name not in private_runs]
     if unprotected:
         lines.append(f"These variants are not private: {few(unprotected)}.")
@@ -160,6 +164,8 @@ def _total_privacy_lines(total: dict[str, Any]) -> list[str]:
     spent = f"{total['runs']} private runs on the same data are together {pair}"
     neighbour_clause = f"when one {total['unit']} {RELATIONS[total['relation']]}"
     text = f"{spent}, {neighbour_clause}."
+    if "colluding" in total:
+        text += f" Among them, {weakest_assumptions(total)}."
     n_unprotected = total["unprotected_runs"]
     if n_unprotected:
         text += f" Runs without privacy: {n_unprotected}. The study as a whole therefore has no guarantee."
@@ -186,6 +192,7 @@ def _privacy_table(run_by_variant: dict[str, Result]) -> Table:
         "unit": "unit",
         "relation": "relation",
         "trust": "trust model",
+        "colluding": "colluding nodes",
         "budget": "budget",
         "releases": "releases",
         "multipliers": "noise multipliers",

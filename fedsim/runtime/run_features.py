@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from fedsim.engine.feature import Feature
     from fedsim.engine.features.guard import Guard
     from fedsim.engine.features.throttle import Throttle
+    from fedsim.privacy.pairwise import Secrets
     from fedsim.runtime.prepared import Prepared
     from fedsim.scenario.scenario import Scenario
 
@@ -89,7 +90,7 @@ def privacy_guard_of(p: Prepared) -> Guard | None:
         noise_multipliers = multipliers(privacy, p.algorithm.plan(p.setting))
         seed = noise_seed(p) if p.noise_seed is None else p.noise_seed
     budget = _epsilon_budget(p)  # the lower one of `privacy.epsilon` and `stop.epsilon`
-    guard = Guard(privacy, noise_multipliers, p.problem, p.layout, seed, budget)
+    guard = Guard(privacy, noise_multipliers, p.problem, p.layout, seed, budget, pairwise_secrets_of(p))
     # The noise is calibrated to `privacy.epsilon`, which says nothing about a lower `stop.epsilon`.
     is_calibrated_for_budget = privacy is not None and budget == privacy.epsilon
     if guard.ledger is not None and is_calibrated_for_budget:
@@ -97,6 +98,16 @@ def privacy_guard_of(p: Prepared) -> Guard | None:
         planned_releases = p.algorithm.plan(p.setting)
         guard.ledger.promised = promised(noise_multipliers, planned_releases)
     return guard
+
+
+def pairwise_secrets_of(p: Prepared) -> Secrets | None:
+    """Return the noise of `trust: pairwise`, or None for another trust. All processes must call this together."""
+    from fedsim.privacy.pairwise import secrets_of
+
+    if p.setting.privacy is None or p.setting.privacy.trust != "pairwise":
+        return None
+    # The noise of an edge only cancels if both ends have the same bits of its variance.
+    return p.layout.transport.broadcast_object(secrets_of(p.setting))
 
 
 def _epsilon_budget(p: Prepared) -> float | None:

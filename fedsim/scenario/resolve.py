@@ -73,7 +73,7 @@ def resolve(
     # This module imports torch, which is not needed before.
     from fedsim.scenario.combinations import complete_and_check_schedule
 
-    merged = _with_only_trust(complete_flower_app(merged, errors), base)
+    merged = _with_default_trust(complete_flower_app(merged, errors), base)
     for key in REQUIRED_SECTIONS:
         if merged.get(key) is None:
             text = "this section is missing. Every scenario needs topology, problem, algorithm and schedule"
@@ -174,8 +174,8 @@ def in_node_order(scenario: Scenario, topology: Topology) -> Scenario:
     return replace(scenario, components=components, provided=provided, warnings=tuple(warnings))
 
 
-def _with_only_trust(sections: dict[str, Any], base: Path) -> dict[str, Any]:
-    """Add a missing `privacy.trust` for a private method on a graph, which only accepts `local`."""
+def _with_default_trust(sections: dict[str, Any], base: Path) -> dict[str, Any]:
+    """Add a missing `privacy.trust` for a private method on a graph, whose default is `local`."""
     privacy = sections.get("privacy")
     if not isinstance(privacy, dict) or "trust" in privacy:
         return sections

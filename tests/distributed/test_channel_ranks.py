@@ -21,6 +21,11 @@ FIVE_METHODS = {
         "algorithm": {"kind": "diff2_gossip", "eta": 0.5, "restart_period": 2, "clip_grad": 1.5, "clip_diff": 1.0},
         "privacy": {"epsilon": 3, "delta": 1e-5, "trust": "local"},
     },
+    "diff2, pairwise": {
+        "problem": {"kind": "shared_curvature", "records": 500, "dim": 3},
+        "algorithm": {"kind": "diff2_gossip", "eta": 0.5, "restart_period": 3, "clip_grad": 1.5, "clip_diff": 1.0},
+        "privacy": {"epsilon": 3, "delta": 1e-5, "trust": "pairwise"},
+    },
     "balancing": {
         "problem": {"kind": "router_scores", "tokens": 64, "moe_num_experts": 8},
         "algorithm": {"kind": "router_replay", "oracle": "none", "bias_sync": "gossip"},
@@ -34,7 +39,7 @@ def test_the_five_methods_have_one_digest_with_noise(tmp_path):
     (tmp_path / "s.yaml").write_text(json.dumps(scenario | {"channel": {"noise": 0.01}}))
     perfect = fedsim.run(tmp_path / "s.yaml", overrides=["channel.noise=0"], folder=tmp_path / "perfect")
     digests = [run.digest for run in fedsim.run(tmp_path / "s.yaml", folder=tmp_path / "alone").runs]
-    assert len({*digests, *(run.digest for run in perfect.runs)}) == 10
+    assert len({*digests, *(run.digest for run in perfect.runs)}) == 2 * len(FIVE_METHODS)
     for kind, size in ("mpi", 3), ("torch", 2):
         done = launch(kind, size, "run", "s.yaml", "--folder", kind, "--no-plot", cwd=tmp_path)
         assert done.returncode == 0, done.stderr[-3000:]

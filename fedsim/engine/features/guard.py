@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -26,14 +27,16 @@ from fedsim.engine.bounds import Spent
 from fedsim.engine.feature import Feature, PassOn, Run
 from fedsim.engine.features.leaks import Leaks
 from fedsim.engine.features.noise import Noise
-from fedsim.errors import RunError, few
+from fedsim.errors import InputError, RunError, few
 from fedsim.privacy.ledger import FILE, Entry, Ledger, read
+from fedsim.system.kernels import njit
 
 if TYPE_CHECKING:
     from fedsim.api.privacy import Privacy
     from fedsim.api.problem import Problem
     from fedsim.engine.network.answers import LocalNetwork
     from fedsim.parallel.layout import Layout
+    from fedsim.privacy.pairwise import Secrets
 
 Tap = Callable[[Release | Perturb, NDArray[np.float64]], None]
 
@@ -41,9 +44,11 @@ SECURE_NOISE_TEXT = "from the operating system's entropy"
 SEEDED_NOISE_TEXT = (
     "from the seed of the scenario, for research only. To protect real data, set privacy.secure_noise: true"
 )
+PAIRWISE_NOISE_TEXT = "from the seed of the scenario, for research only. The secrets of the edges are simulated"
 # The counter of a random stream has the round in its low bits, and the step of the release in the bits above.
 _ROUND_BITS = 24
 _STEP_BITS = 8
+_LEAST_DRAWN = 1 << 16  # random numbers of edges in one call
 _EPSILON_TOLERANCE = 1e-9  # relative difference up to which two computed epsilons count as equal
 
 
@@ -59,6 +64,7 @@ class Guard(Feature):
         multipliers: standard deviation divided by sensitivity, by kind of release.
         seed: seed of all secret random numbers, if they are reproducible.
         budget: upper bound of epsilon; None: epsilon is only counted.
+        secrets: the variances of `trust: pairwise`; None for another trust.
 
     Attributes:
         ledger: record of all releases; None without privacy.
@@ -80,10 +86,13 @@ class Guard(Feature):
         layout: Layout,
         seed: int,
         budget: float | None = None,
+        secrets: Secrets | None = None,
     ) -> None:
         self.privacy = privacy
         self.multipliers = dict(multipliers)
         self.budget = budget
+        assert (secrets is not None) == (privacy is not None and privacy.trust == "pairwise")
+        self.secrets = secrets
         self.refusal: str | None = None
         self.upper_bound_until: float | None = None
         self.audit_callbacks: list[Tap] = []
@@ -118,6 +127,8 @@ class Guard(Feature):
     def join(self, run: Run) -> None:
         self._network: LocalNetwork = run.network
         if self.privacy is not None and not comes_with_fedsim(run.algorithm):
+            if self.secrets:
+                raise InputError("privacy.trust: pairwise does not support custom methods. Set trust: local")
             self._leak_checker = Leaks(run)
 
     # Requests
@@ -213,6 +224,8 @@ class Guard(Feature):
 
     def _release(self, release: Release, requests: list[Any]) -> list[torch.Tensor]:
         """Return the weighted sum of the workers' messages with noise, once for each block."""
+        if self.secrets:
+            raise RunError("privacy.trust: pairwise adds no noise to a Release. Set trust: central, secagg or local")
         if self._leak_checker:
             self._leak_checker.see_release(requests)
         network = self._network
@@ -264,14 +277,16 @@ class Guard(Feature):
             return values
         # Each noisy row is visible by itself, but without local trust, the ledger assumes that only their sum is. A
         # single named worker is charged in full, whatever the trust.
-        if first.charge.worker is None and self.privacy.trust != "local":
+        if first.charge.worker is None and self.privacy.trust not in ("local", "pairwise"):
             raise RunError("privacy.trust: every worker adds noise to its own row in this method. Set trust: local")
         if self._leak_checker:
             self._leak_checker.see_noise(first.charge)
 
         radii = torch.cat([request.radius for request in requests])
         joint = Perturb(first.round, torch.cat(values), first.charge, radii)
-        noisy = joint.v + self._noise_of_workers(joint, self.row_deviations(joint.charge, radii))
+        deviations = self.deviations(joint)
+        noise = self._cancelling_noise if self.secrets else self._noise_of_workers
+        noisy = joint.v + noise(joint, deviations)
         for callback in self.audit_callbacks:
             callback(joint, noisy.double().numpy())
         return list(noisy.split([len(v) for v in values]))
@@ -345,7 +360,16 @@ class Guard(Feature):
             return self.multipliers[charge.name] * self.privacy.factor * weight_in_mean * radius[:, 0].double().numpy()
 
     def deviations(self, request: Release | Perturb) -> NDArray[np.float64]:
-        """Return the standard deviations of the noise that an observer sees: in each worker's row, or in their sum."""
+        """Return the standard deviations of the noise that an observer sees: in each worker's row, or in their sum.
+
+        With pairwise noise, these are the units of the rows: a trusted server's deviation, over each node's weight.
+        """
+        if self.secrets:
+            assert isinstance(request, Perturb)
+            radii = np.unique(request.radius.numpy())
+            if len(radii) > 1 or request.charge.worker is not None:
+                raise RunError("privacy.trust: with pairwise, all nodes must release their rows with the same radius")
+            return self.deviation(request.charge, float(radii[0])) / self._worker_weights[self._network.nodes]
         if isinstance(request, Perturb):
             return self.row_deviations(request.charge, request.radius)
         if self.privacy is not None and self.privacy.trust == "local":
@@ -360,6 +384,31 @@ class Guard(Feature):
         dim = request.v.shape[1]
         standard_normal = self.noise.normal(stream, self._noise_counter(request), dim, self._network.nodes)
         return torch.from_numpy(deviations[:, None] * standard_normal).to(request.v.dtype)
+
+    def _cancelling_noise(self, request: Perturb, units: NDArray[np.float64]) -> torch.Tensor:
+        """Return the noise `[rows, dim]` of `privacy/pairwise.py` for this rank's nodes, in these units `[rows]`."""
+        assert self.secrets is not None
+        nodes = self._network.nodes
+        stream = self._stream_name(request, "noise of workers")
+        noise = self.noise.normal(stream, self._noise_counter(request), request.v.shape[1], nodes)
+        noise *= np.sqrt(self.secrets.own[nodes, None])
+        row_of_node = np.full(self._layout.n, -1)
+        row_of_node[nodes] = np.arange(len(nodes))
+        rows_of_ends = row_of_node[self.secrets.edges]
+        own_edges = np.flatnonzero(rows_of_ends.max(axis=1) >= 0)
+        # Each node adds its edges in ascending order, so no bit depends on the ranks. Parts bound the memory.
+        part_size = max(len(nodes), _LEAST_DRAWN // noise.shape[1])
+        for begin in range(0, len(own_edges), part_size):
+            edges = own_edges[begin : begin + part_size]
+            _add_opposite(noise, rows_of_ends[edges], math.sqrt(self.secrets.edge), self.edge_normals(request, edges))
+        with np.errstate(invalid="ignore", over="ignore"):  # The radius of a run that diverges may be infinite.
+            noise *= units[:, None]
+        return torch.from_numpy(noise).to(request.v.dtype)
+
+    def edge_normals(self, request: Perturb, edges: NDArray[np.int64]) -> NDArray[np.float64]:
+        """Return the standard normals `[edges, dim]` that the two ends of these edges share in a release."""
+        stream = self._stream_name(request, "noise of workers")
+        return self.noise.of_edges(stream, self._noise_counter(request), request.v.shape[1], edges)
 
     def _stream_name(self, request: Release | Perturb | Subsample, purpose: str) -> str:
         """Return the name of the random stream for a request, such that no two releases use the same random numbers.
@@ -407,6 +456,8 @@ class Guard(Feature):
             return
         file = folder / FILE
         guarantee = {name: getattr(privacy, name) for name in ("unit", "relation", "trust", "delta")}
+        if self.secrets:
+            guarantee |= {"colluding": self.secrets.colluding, "edges": self.secrets.hash_of_edges()}
 
         # Only rank 0 reads and writes the file. Its text is empty for a new ledger.
         is_writer = self._layout.rank == 0
@@ -418,6 +469,9 @@ class Guard(Feature):
                 _refuse_other_ledger(file, text, guarantee, ledger.exposure)
                 header, _ = read(text)
                 ledger.refines_grid = header.get("refines_grid", False)
+                # Another machine may round the variances differently. A repeated round would then reveal the noise of
+                # the edges, as its difference to the first attempt.
+                self.secrets = with_stored_variances(self.secrets, header)
             ledger.merge(text, least=n_saved, seal=seal, reached=int(saved.get("ledger.reached", n_saved)))
         except RunError:
             self.close()
@@ -425,7 +479,8 @@ class Guard(Feature):
         self._n_earlier_releases = len(ledger.entries)
         self._n_paid_rounds = int(saved["round"][0]) if saved else 0
         if is_writer and not text:
-            ledger.begin({**guarantee, "exposure": ledger.exposure.tolist(), "refines_grid": True})
+            variances = {"variances": self.secrets.variances()} if self.secrets else {}
+            ledger.begin({**guarantee, **variances, "exposure": ledger.exposure.tolist(), "refines_grid": True})
 
         # A ledger that has lost releases has a lower epsilon than the metrics. It is computed in the same way as there.
         recorded = observed("epsilon")
@@ -478,7 +533,13 @@ class Guard(Feature):
             n_rounds = ledger.entries[ledger.reached - 1].round + 1 if ledger.reached else 1
             epsilon = ledger.rough_epsilon(growth=max(1.0, self.upper_bound_until / n_rounds))
         self.seconds += time.perf_counter() - started
-        return {"epsilon": epsilon, "epsilon_server": math.inf if self.privacy.trust == "central" else epsilon}
+        return {"epsilon": epsilon, "epsilon_server": math.inf if self._trusts_receivers else epsilon}
+
+    @property
+    def _trusts_receivers(self) -> bool:
+        """Whether there is no guarantee against the receivers of messages: a trusted server, or the other nodes."""
+        assert self.privacy is not None
+        return self.secrets.colluding == 0 if self.secrets else self.privacy.trust == "central"
 
     def notes(self) -> Sequence[str]:
         """Name the lost rounds, and the ways in which a custom algorithm may leak more than its epsilon says."""
@@ -507,7 +568,7 @@ class Guard(Feature):
         if ledger is None or privacy is None:
             return {"has_secret_samples": True} if self._has_sampled else {}
         epsilons = ledger.by_worker()
-        server_epsilons = [math.inf] * len(epsilons) if privacy.trust == "central" else epsilons
+        server_epsilons = [math.inf] * len(epsilons) if self._trusts_receivers else epsilons
         default_n_honest = len(epsilons) if privacy.trust == "secagg" else None
         report = {
             "unit": privacy.unit,
@@ -527,13 +588,35 @@ class Guard(Feature):
             "refused": self.refusal,
             "accounting_seconds": self.seconds,
         }
+        if self.secrets:
+            report |= {"colluding": self.secrets.colluding, "variances": self.secrets.variances()}
+            report["noise"] = PAIRWISE_NOISE_TEXT
         return {"privacy": report}
+
+
+def with_stored_variances(secrets: Secrets | None, header: Mapping[str, Any]) -> Secrets | None:
+    """Return the secrets with the variances in the header of their run's ledger."""
+    if secrets is None:
+        return None
+    return replace(secrets, own=np.array(header["variances"]["own"]), edge=header["variances"]["edge"])
+
+
+@njit(cache=True)
+def _add_opposite(noise, rows_of_ends, deviation, normals):  # pragma: no cover - compiled
+    """Add each edge's noise to the row of its first end, and subtract it from the second. Negative rows are remote."""
+    for edge in range(len(normals)):
+        for end in range(2):
+            row = rows_of_ends[edge, end]
+            factor = deviation if end == 0 else -deviation
+            if row >= 0:
+                for k in range(noise.shape[1]):
+                    noise[row, k] += factor * normals[edge, k]
 
 
 def _refuse_other_ledger(file: Path, text: str, guarantee: dict[str, Any], exposure: NDArray[np.float64]) -> None:
     """Reject a ledger with another privacy guarantee or other weights, since the costs depend on both."""
     header, _ = read(text)
-    old_guarantee = {name: value for name, value in header.items() if name != "refines_grid"}
+    old_guarantee = {name: value for name, value in header.items() if name not in ("refines_grid", "variances")}
     old_exposure = np.asarray(old_guarantee.pop("exposure", ()))
     if old_guarantee != guarantee:
         raise RunError(f"{file}: started under {old_guarantee}, but the scenario now says {guarantee}. Start a new run")

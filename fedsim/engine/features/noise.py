@@ -43,6 +43,11 @@ class Noise:
         # A worker's noise must not leave its process, because other workers could subtract it from its messages.
         return system_normal(len(nodes) * count).reshape(len(nodes), count)
 
+    def of_edges(self, purpose: str, step: int, count: int, edges: NDArray[np.int64]) -> NDArray[np.float64]:
+        """Return `[edges, count]` standard normals, a stream per edge number. The ranks of both ends get the same."""
+        assert self._streams is not None
+        return self.normal(f"{purpose} on edges", step, count, edges)
+
     def uniform(self, purpose: str, step: int, count: int, nodes: NDArray[np.int64]) -> NDArray[np.float64]:
         """Return `[nodes, count]` uniforms in [0, 1), a stream per worker."""
         if self._streams is not None:

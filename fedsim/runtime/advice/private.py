@@ -73,6 +73,8 @@ def _keys_of_method(
     values = _step_and_radii(p, L, math.sqrt(squared_norm), dim, is_regression=not data.classes)
     values = {name_of_step(p) if key == LR else key: values[key] for key in values if renews_all or key in missing}
     cause = f"scaled rows have a norm of at most {math.sqrt(squared_norm):.3g}, so L is at most {L:.3g}"
+    if values.get("algorithm.restart_period") == 1:
+        cause += ". The noise of differences would grow, so the period 1 switches them off: this is no longer DIFF2"
     return [Finding(cause, values), *lazy_mixing(p)] if values else []
 
 
@@ -90,6 +92,7 @@ def _step_and_radii(p: Prepared, L: float, norm: float, dim: int, is_regression:
         step = min(step, TOLERATED_NOISE * (1 if is_regression else 4) / noise)
         if getattr(algorithm, "restart_period", "auto") != "auto":
             # On a graph, a node steps along its own noise, before that has been averaged.
-            weight *= 1 if p.topology.is_server else math.sqrt(p.topology.n)
+            if not p.topology.is_server:
+                weight = noise_weight(p.setting, "local") * math.sqrt(p.topology.n)
             values["restart_period"] = advise(privacy, rounds, dim, weight, norm, L / 2, step, 0.8).period
     return {LR: rounded(step), **{f"algorithm.{name}": value for name, value in values.items()}}

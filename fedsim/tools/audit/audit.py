@@ -9,7 +9,8 @@ Other tests are more sensitive. Without noise, the audit measures exactly how fa
 release. This must not exceed the sensitivity for which the noise was computed. The same is tested for records of the
 run's data, with the problem's own gradients and clipping. Coordinates that no record changes contain only noise. They
 show its size by kind of release, and whether it is independent between rounds, coordinates and workers. Finally, the
-accountant's epsilon is compared with simulated losses.
+accountant's epsilon is compared with simulated losses. With pairwise noise, the observer also has the secrets of a
+coalition (`coalitions.py`).
 """
 
 from __future__ import annotations
@@ -22,15 +23,19 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from fedsim.api.privacy import Planned
+from fedsim.engine.features.guard import with_stored_variances
 from fedsim.errors import InputError
 from fedsim.privacy.bounds import certified_epsilon, separation, simulated_delta
 from fedsim.privacy.ledger import FILE, Ledger, read
 from fedsim.privacy.noise_multipliers import multipliers
 from fedsim.problems.build import notes_on_uncovered_preparation
+from fedsim.runtime.run_features import pairwise_secrets_of, privacy_guard_of
+from fedsim.tools.audit.coalitions import Coalitions
 from fedsim.tools.audit.observer import CanaryRun, NoiseStatistics, Tally
 from fedsim.tools.audit.record_influence import reach_of_own_records
 
 if TYPE_CHECKING:
+    from fedsim.privacy.pairwise import Secrets
     from fedsim.runtime.prepared import Prepared
 
 ERROR_PROBABILITY = 0.05  # that the certified lower bound of epsilon is wrong
@@ -133,7 +138,7 @@ def audit_run(folder: Path, trials: int = 10_000, seed: int = 0) -> Verdict:
     n_rounds = max((entry.round for entry in entries), default=-1) + 1
 
     # `audit` compares with the epsilon of its own simulation. The real run has claimed that of its ledger.
-    verdict = audit(prepared, trials, seed, rounds=n_rounds)
+    verdict = audit(prepared, trials, seed, n_rounds, with_stored_variances(pairwise_secrets_of(prepared), header))
     ledger_error = _ledger_error(prepared, ledger, result.facts["privacy"]["epsilon"])
     broken = verdict.broken or ledger_error
     if verdict.certified > ledger.epsilon() and not broken:
@@ -143,23 +148,31 @@ def audit_run(folder: Path, trials: int = 10_000, seed: int = 0) -> Verdict:
     return verdict
 
 
-def audit(prepared: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None = None) -> Verdict:
+def audit(
+    prepared: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None = None, secrets: Secrets | None = None
+) -> Verdict:
     """Test the privacy guarantee of a prepared run on `trials` canaries.
 
     If the guarantee protects users, the canaries are whole workers. Otherwise, they are records, and the audit also
     measures how far real records change the releases. The verdict has the worst result of all attacks. `rounds`
-    defaults to the run's schedule.
+    defaults to the run's schedule, and the `secrets` of pairwise noise to a new calibration.
     """
     privacy = prepared.setting.privacy
     rounds = prepared.setting.rounds if rounds is None else rounds
     if privacy is None or not rounds:
         raise InputError("audit: the run released nothing under a privacy section, so there is no guarantee to test")
     noise_multipliers = multipliers(privacy, _plan(prepared))
+    secrets = secrets or pairwise_secrets_of(prepared)
+    coalitions = secrets and Coalitions(secrets, prepared.problem.shares / prepared.problem.records)
 
     # The first and the last records of a worker are attacked separately, as code in chunks may treat them differently.
     groups = ("all",) if privacy.unit == "user" else ("first", "last")
-    attacks = [_Attack(prepared, noise_multipliers, group, trials // len(groups), seed, rounds) for group in groups]
-    own_reach = {} if privacy.unit == "user" else reach_of_own_records(prepared, noise_multipliers, rounds, seed)
+    attacks = [
+        _Attack(prepared, noise_multipliers, group, trials // len(groups), seed, rounds, coalitions) for group in groups
+    ]
+    own_reach = (
+        {} if privacy.unit == "user" else reach_of_own_records(prepared, noise_multipliers, rounds, seed, secrets)
+    )
 
     # The worst measurements. The attacks share the probability that the lower bound of epsilon is wrong.
     ledger = attacks[0].ledger
@@ -242,14 +255,23 @@ class _Attack:
     """
 
     def __init__(
-        self, prepared: Prepared, noise_multipliers: dict[str, float], group: str, trials: int, seed: int, rounds: int
+        self,
+        prepared: Prepared,
+        noise_multipliers: dict[str, float],
+        group: str,
+        trials: int,
+        seed: int,
+        rounds: int,
+        coalitions: Coalitions | None,
     ) -> None:
         # The attack on the first records uses even offsets and that on the last ones odd ones, so they share no seed.
         first_seed = seed + (group == "last")
         runs: list[CanaryRun] = []
         n_canaries = 0
         while not runs or n_canaries < trials:
-            runs.append(CanaryRun(prepared, noise_multipliers, group, first_seed + 1000 * len(runs), rounds))
+            runs.append(
+                CanaryRun(prepared, noise_multipliers, group, first_seed + 1000 * len(runs), rounds, coalitions)
+            )
             n_canaries += len(runs[-1].is_present)
 
         self.ledger = runs[0].ledger
@@ -259,7 +281,7 @@ class _Attack:
         for run in runs:
             self.noises += run.noises
         # A run without noise shows exactly how far a canary changes each kind of release.
-        self.reach = CanaryRun(prepared, noise_multipliers, group, seed, rounds, silent=True).reach
+        self.reach = CanaryRun(prepared, noise_multipliers, group, seed, rounds, coalitions, silent=True).reach
 
     def certified(self, delta: float, error_probability: float) -> float:
         """Return the epsilon that the observer proves by guessing which canaries are present."""
@@ -322,8 +344,6 @@ def _accountant_error(ledger: Ledger, seed: int) -> str | None:
 
 def _ledger_error(prepared: Prepared, ledger: Ledger, reported_epsilon: float) -> str | None:
     """Compare a run's ledger with a newly built mechanism. Return the first difference, or None."""
-    from fedsim.runtime.run_features import privacy_guard_of
-
     mechanism = privacy_guard_of(prepared)
     assert mechanism is not None
     assert mechanism.ledger is not None

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from fedsim.api.privacy import Privacy
     from fedsim.api.problem import Problem
     from fedsim.runtime.prepared import Prepared
+    from fedsim.tools.audit.coalitions import Coalitions
 
 MAX_CANARIES_PER_WORKER = 40
 N_NOISE_COORDINATES = 40
@@ -37,6 +38,7 @@ class CanaryRun:
         noise_multipliers: by kind of release, the standard deviation of the noise divided by the sensitivity.
         group: `first` or `last`: the canaries are the first or last records of their workers; `all`: they are whole
             workers.
+        coalitions: the observers of pairwise noise, or None for another trust.
         silent: whether no noise is added, and all canaries are present.
 
     Attributes:
@@ -55,6 +57,7 @@ class CanaryRun:
         group: str,
         seed: int,
         rounds: int,
+        coalitions: Coalitions | None = None,
         silent: bool = False,
     ) -> None:
         from fedsim.engine.rounds.run import Rounds
@@ -66,7 +69,9 @@ class CanaryRun:
         self._privacy = privacy
 
         # The neighbouring data set leaves an absent canary out, or replaces it by a record with the opposite gradient.
-        self._owners = _owners(prepared.problem, privacy)
+        self._coalitions = coalitions
+        self._row_of_node = prepared.topology.position
+        self._owners = _owners(prepared.problem, privacy, coalitions)
         self._owner_rows = prepared.topology.position[self._owners]
         n_canaries = len(self._owners)
         self.is_present = np.random.default_rng(seed).random(n_canaries) < (1.0 if silent else 0.5)
@@ -89,7 +94,9 @@ class CanaryRun:
         self._n_summed_releases = np.zeros(1 + prepared.topology.n, np.int64)
 
         layout = Layout(prepared.topology)
-        self._guard = Guard(privacy, noise_multipliers, self._problem, layout, seed)
+        self._guard = Guard(
+            privacy, noise_multipliers, self._problem, layout, seed, secrets=coalitions and coalitions.secrets
+        )
         if silent:
             self._guard.noise = ZeroNoise(layout, seed)
         self._guard.audit_callbacks.append(self._observe)
@@ -124,7 +131,15 @@ class CanaryRun:
             signs = self._problem.sign.numpy()[:n_canaries]
         else:
             signs = -1.0 if kind == "model" else 1.0
-        evidence = (signs * values[rows, np.arange(n_canaries)])[is_released]
+        of_canaries = values[rows, np.arange(n_canaries)]
+        pure_noise = values[:, n_canaries:]
+        if self._coalitions:
+            assert isinstance(request, Perturb)
+            by_node = values[self._row_of_node]
+            of_edges = self._guard.edge_normals(request, np.arange(len(self._coalitions.secrets.edges)))
+            of_canaries = self._coalitions.evidence(by_node, of_edges, self._owners)
+            pure_noise = self._coalitions.whitened(by_node[:, n_canaries:], of_edges[:, n_canaries:])
+        evidence = (signs * of_canaries)[is_released]
 
         # A present canary shifts its value by the sensitivity, or `1 / multiplier` deviations, if it is in the sample.
         expected_shift = rate / multiplier
@@ -141,20 +156,22 @@ class CanaryRun:
         # Every release can reveal the canaries, but only rows with noise enter the statistics of the noise.
         if not deviations.any():
             return
-        noisy_rows = np.flatnonzero(deviations) if is_of_one_worker else np.arange(len(released))
-        noise = values[noisy_rows, n_canaries:]
+        noisy_rows = np.flatnonzero(deviations) if is_of_one_worker else np.arange(len(pure_noise))
+        noise = pure_noise[noisy_rows]
         self.noises.add(kind, noise)
         sources = 1 + noisy_rows if isinstance(request, Perturb) or has_local_trust else noisy_rows
         self._noise_sums[sources] += noise
         self._n_summed_releases[sources] += 1
 
 
-def _owners(problem: Problem, privacy: Privacy) -> NDArray[np.int64]:
+def _owners(problem: Problem, privacy: Privacy, coalitions: Coalitions | None) -> NDArray[np.int64]:
     """Return the worker that owns each canary. Canaries go where they have most influence."""
     if privacy.unit == "user":
         return _heaviest(problem.shares)
     # With local trust, each worker releases separately, so its weight in the mean does not matter.
     workers = _heaviest(np.ones(problem.n) if privacy.trust == "local" else problem.shares / problem.records)
+    if coalitions:
+        workers = coalitions.victims
     canaries_each = np.clip(problem.records[workers] // 2, 1, MAX_CANARIES_PER_WORKER)
     return np.repeat(workers, canaries_each)
 

@@ -24,6 +24,7 @@ from fedsim.tools.audit.observer import ZeroNoise
 
 if TYPE_CHECKING:
     from fedsim.engine.feature import PassOn
+    from fedsim.privacy.pairwise import Secrets
     from fedsim.runtime.prepared import Prepared
 
 ENORMOUS = 1e6  # factor of the record's gradient
@@ -32,7 +33,7 @@ ROUNDS = 5
 
 
 def reach_of_own_records(
-    prepared: Prepared, noise_multipliers: dict[str, float], rounds: int, seed: int
+    prepared: Prepared, noise_multipliers: dict[str, float], rounds: int, seed: int, secrets: Secrets | None = None
 ) -> dict[str, float]:
     """Return, by kind of private output, the largest change by one real record, divided by the sensitivity.
 
@@ -52,7 +53,9 @@ def reach_of_own_records(
 
     # In the neighbouring data set, the record has the opposite gradient, or none.
     neighbour_factor = -ENORMOUS if privacy.relation == "replace_one" else 0.0
-    run = partial(_run_without_noise, prepared, noise_multipliers, rounds=min(rounds, ROUNDS), seed=seed)
+    run = partial(
+        _run_without_noise, prepared, noise_multipliers, rounds=min(rounds, ROUNDS), seed=seed, secrets=secrets
+    )
     largest_changes: dict[str, float] = {}
     # Code that works in chunks may treat the first and the last record differently.
     for record in sorted({0, last_record}):
@@ -70,6 +73,7 @@ def _run_without_noise(
     magnification: _Magnification,
     rounds: int,
     seed: int,
+    secrets: Secrets | None,
     replayed_answers: Sequence[list[Any]] = (),
 ) -> _RunLog:
     """Run the algorithm without noise, with the gradient of one record multiplied by a factor.
@@ -92,7 +96,7 @@ def _run_without_noise(
     assert record_gradients is not None
     problem.per_record = lambda: Magnified(record_gradients, *magnification)
 
-    guard = ReplayingGuard(prepared.setting.privacy, noise_multipliers, problem, layout, seed)
+    guard = ReplayingGuard(prepared.setting.privacy, noise_multipliers, problem, layout, seed, secrets=secrets)
     guard.noise = ZeroNoiseFullSamples(layout, seed)
     guard.answers_to_replay = replayed_answers
     guard.answers = []
