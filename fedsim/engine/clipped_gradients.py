@@ -78,7 +78,7 @@ def clipped_means(
                 means[group] = clipped_sums(
                     gradients, records, record_weights, x[group], replace(clip, radius=radius), earlier
                 )
-        for row in rows[~is_small].tolist():
+        for row in rows[~is_small & (n_records > 0)].tolist():
             used, record_weights = _used_records(oracle, np.array([row]), weights)
             earlier = None if before is None else before[row]
             node = int(oracle.nodes[row])
