@@ -589,12 +589,13 @@ def _trails(scores: Scores, others: Scores) -> bool:
 
 
 def _p_value(first: Scores, other: Scores) -> float:
-    """Return the p-value of the t-test on the `_advantages`, or NaN unless both have answers on two common seeds.
-
-    Failed seeds would only repeat a single difference, which would seem to have no variance.
-    """
+    """Return the p-value of the t-test on the `_advantages`."""
+    advantages = _advantages(first, other)
     answered_seeds = {seed for seed, score in other if math.isfinite(score)} & dict(first).keys()
-    return _t_test(_advantages(first, other)) if len(answered_seeds) > 1 else math.nan
+    # Failed seeds would repeat a single advantage, which then has no variance. So that seed counts as a tie.
+    if len(answered_seeds) < 2 and min(advantages, default=0) > 0:
+        advantages[0] = 0.0
+    return _t_test(advantages)
 
 
 def _is_within_noise(differences: Sequence[float]) -> bool:

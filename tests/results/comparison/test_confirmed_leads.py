@@ -2,8 +2,8 @@
 
 import math
 
-import numpy as np
 import pytest
+from scipy.stats import ttest_1samp
 from support.written_results import study
 
 import fedsim
@@ -62,12 +62,19 @@ def test_a_rival_with_a_doubt_is_not_beaten_through_another(tmp_path):
     assert view.standings.leaders == ["A", "C"]
 
 
-@pytest.mark.parametrize("n_seeds", [3, 5, 7])
+@pytest.mark.parametrize("n_seeds", [3, 4, 5, 7])
 def test_failed_seeds_give_no_p_value_of_zero(tmp_path, n_seeds):
-    """A single difference has no variance. Seven seeds still confirm the lead."""
+    """The rival's only value counts as a tie, so it takes five seeds to beat it."""
     standings, _ = answer_to(tmp_path, A=[1.0] * n_seeds, B=[1.1] + [FAILED] * (n_seeds - 1))
-    assert np.isnan(standings.variants["B"].p_value)
-    assert standings.winner == ("A" if n_seeds == 7 else None)
+    assert standings.variants["B"].p_value == pytest.approx(ttest_1samp([0] + [1] * (n_seeds - 1), 0).pvalue)
+    assert standings.winner == ("A" if n_seeds >= 5 else None)
+
+
+def test_one_lucky_seed_does_not_save_a_rival_that_fails_on_nine(tmp_path):
+    """The lead does not hold on every seed, so only the t-test can confirm it."""
+    standings, _ = answer_to(tmp_path, A=[1.0] * 10, B=[0.9] + [FAILED] * 9)
+    assert standings.variants["B"].p_value == pytest.approx(ttest_1samp([-1] + [1] * 9, 0).pvalue)
+    assert standings.winner == "A"
 
 
 def test_a_variant_has_one_note_on_divergence(tmp_path):
