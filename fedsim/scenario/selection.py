@@ -285,7 +285,7 @@ class DefaultQuestion:
 
 def split_target(text: str) -> tuple[str, str, str]:
     """Return the metric, the sign and the value of `loss=0.3`, or of `loss <= 0.3`, as answers print it."""
-    left, _, value = text.partition("=")
+    left, _, value = text.replace("≤", "<=").replace("≥", ">=").partition("=")  # A report has these signs.
     if left.endswith(("<", ">")):
         return left[:-1].strip(), f"{left[-1]}=", value
     return left.strip(), "=", value

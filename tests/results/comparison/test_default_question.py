@@ -189,7 +189,7 @@ def test_a_target_can_be_written_as_it_is_printed(section):
     def question(target):
         return load_study(STUDY | {section: {"to": target, "cost": "bytes"}}).question
 
-    assert question("loss <= 0.3") == question("loss=0.3")
+    assert question("loss <= 0.3") == question("loss ≤ 0.3") == question("loss=0.3")
     assert question("test_accuracy>=0.9") == question("test_accuracy=0.9")
     with pytest.raises(fedsim.InputError, match=rf"{section}.to: .*lower values of loss are better. Write loss <= 0.3"):
         question("loss >= 0.3")
