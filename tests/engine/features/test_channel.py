@@ -125,8 +125,10 @@ class Case:
                 items = [(r, i, m) for r, j in enumerate(nodes) for i in range(N) for m in range(self.n_items[k, i, j])]
                 source, to, number = np.array(items, np.int64).reshape(-1, 3).T
                 yield fedsim.Route(v[source] + torch.from_numpy(number)[:, None], to, source)
+            elif kind == "increments":
+                yield fedsim.Mix(v, "row", rows=rows, increments=True)
             else:
-                yield fedsim.Mix(v, kind.replace("increments", "row"), rows=rows, increments=kind == "increments")
+                yield fedsim.Mix(v, kind, rows=rows)
 
     def runner(self, probe, until, **options):
         weights = [Weights(**{name: csr_array(matrix) for name, matrix in pair.items()}) for pair in self.matrices]
