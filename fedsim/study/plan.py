@@ -269,15 +269,15 @@ def step_keys_to_reduce(study: Study) -> dict[str | None, str]:
 
 
 def notes_on_question(study: Study, object_cache: dict[str, Any]) -> list[str]:
-    """Return the notes of `unrecorded_question` on the first run of each variant, each once."""
+    """Return the note of `unrecorded_question` on the first variant that has one."""
     first_runs: dict[str | None, Scenario] = {}
     for run in study.runs if study.question.get("is_default") else ():
         first_runs.setdefault(run.parent_variant or run.variant, run)
-    notes = []
     for run in first_runs.values():
         with suppress(InputError):  # Single cells may be invalid.
-            notes += unrecorded_question(study, prepare(run, object_cache))
-    return [*dict.fromkeys(notes)]
+            if notes := unrecorded_question(study, prepare(run, object_cache)):
+                return notes
+    return []
 
 
 def unrecorded_question(study: Study, prepared: Prepared) -> list[str]:

@@ -214,3 +214,10 @@ def test_an_unrecorded_metric_of_a_question_is_reported_before_the_first_run(tmp
     (tmp_path / "study.yaml").write_text(json.dumps(scenario))
     checked = CliRunner().invoke(app, ["check", str(tmp_path / "study.yaml")])
     assert (note in " ".join(checked.output.split())) == is_wrong
+
+
+def test_an_unrecorded_metric_has_one_note_for_all_variants(tmp_path, capsys):
+    """Only one of these methods records quantities of its own."""
+    variants = {kind: {"algorithm": {"kind": kind, "eta": 0.02}} for kind in ("gradient_tracking", "nids")}
+    fedsim.run(STUDY | {"variants": variants, "question": {"metric": "distnce"}}, folder=tmp_path)
+    assert capsys.readouterr().err.count("question: distnce") == 1
