@@ -311,3 +311,11 @@ def test_the_audit_detects_noise_that_only_hides_from_an_eavesdropper(tmp_path, 
     assert verdict.reach["gradient"] == pytest.approx(1.205279, rel=1e-5)
     assert verdict.mu_measured == pytest.approx(1.205 * verdict.mu_claimed, rel=0.06)
     assert "times the claimed value" in verdict.broken
+
+
+@pytest.mark.slow
+def test_a_comparison_says_once_which_variants_use_no_differences(tmp_path):
+    """The period 1 is marked below the table, and other periods are not."""
+    variants = {"off": {"algorithm.restart_period": 1}, "on": {}}
+    study = fedsim.run(SMALL | {"variants": variants, "seeds": 2}, folder=tmp_path / "study")
+    assert str(study).count("off: restart_period=1 uses no differences") == str(study).count("no differences") == 1

@@ -22,6 +22,7 @@ from fedsim.results.result import Result, StudyResult
 from fedsim.scenario.selection import overlap_note
 
 DEGRADATION_FACTOR = 2  # factor between the tuned and the reported value from which a tuning has not carried over
+_WITH_DIFFERENCES = ("diff2_gd", "diff2_gossip")
 # The beginnings of the notes of a run that has finished, but got worse.
 _ON_DIVERGENCE = (DRIFTED_APART, *(f"{metric} grew from " for metric in DIVERGENCE_FACTORS))
 
@@ -92,6 +93,21 @@ def privacy_notes(result: Result | StudyResult) -> list[str]:
         pair = f"({rounded_up(total['epsilon_of_private_runs']):g}, {total['delta']:g})-DP"
         note += f" All {total['runs']} private runs together are {pair}."
     return [note]
+
+
+def period_notes(result: Result | StudyResult) -> list[str]:
+    """Return one note on the variants of a study whose DIFF2 uses no differences."""
+    if isinstance(result, Result):
+        return []
+    names = [
+        name
+        for name, (run, *_) in variants(result).items()
+        if run.facts.get("algorithm") in _WITH_DIFFERENCES
+        and run.facts.get("parameters", {}).get("restart_period") == 1
+    ]
+    if not names:
+        return []
+    return [f"{few(names)}: restart_period=1 uses no differences, so this is private gradient descent, and not DIFF2."]
 
 
 def overlap_notes(result: Result | StudyResult) -> list[str]:
