@@ -2,7 +2,7 @@
 name: diff2-california
 claim: >-
   With the paper's network on California Housing, DIFF2-GD has no reliable lead over DP-GD at epsilon 3 and 5. Each
-  selects from six cells of the paper's grid, which is not the authors' protocol. (Murata & Suzuki, ICML 2023; two hours
+  selects from six cells of the paper's grid, which is not the authors' protocol. (Murata & Suzuki, ICML 2023; 45 minutes
   on one core.) It needs `fedsim data get california_housing`.
 seed: 10
 seeds: 5
