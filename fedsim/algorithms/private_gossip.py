@@ -106,7 +106,6 @@ def _refuse_uncovered_cases(setting: Setting) -> None:
     """Raise InputError for settings in which pairwise noise has no proof, or cannot cancel."""
     obstacles = {
         "a node with the weight 0, which cannot add its share of the noise": not setting.problem.shares.all(),
-        "local layers, whose noise cannot cancel because they are never sent": setting.problem.local_dim > 0,
         "an adversary, since all nodes must follow the protocol": setting.adversary is not None,
     }
     for obstacle, is_present in obstacles.items():

@@ -19,6 +19,7 @@ from fedsim.errors import InputError, RunError
 from fedsim.privacy import pairwise
 from fedsim.privacy.statement import statement
 from fedsim.report.sources import privacy as privacy_in_report
+from fedsim.scenario.load import load_study
 from fedsim.tools.audit.audit import audit, audit_run
 
 DP = {"kind": "dp_gossip", "eta": 0.1, "clip_grad": 0.7}
@@ -247,6 +248,16 @@ def test_few_mixings_and_stars_get_a_note(changes, note):
     assert [note in text for text in notes] == [True] * bool(note)
 
 
+@pytest.mark.parametrize(("trust", "gossip"), [("pairwise", "auto"), ("local", None)])
+def test_a_baseline_with_pairwise_noise_mixes_as_often_as_the_method(trust, gossip):
+    """With its default of one mixing, it would keep much of the noise of the edges."""
+    changes = {"algorithm": DIFF2 | {"gossip": "auto"}, "privacy": PAIRWISE | {"trust": trust}}
+    study = load_study(SMALL | changes | {"baselines": ["dp_gossip"], "select": {"metric": "loss"}})
+    baseline = next(run for run in study.tuning if run.parent_variant == "dp_gossip")
+    assert baseline.privacy["trust"] == trust
+    assert baseline.sections["algorithm"].get("gossip") == gossip
+
+
 @dataclass(frozen=True)
 class Subclass(DPGossip):
     pass
@@ -264,6 +275,8 @@ class Subclass(DPGossip):
         ({"topology": {"kind": "ring", "n": 200}, "privacy": PAIRWISE | {"colluding": 2}}, "would take too long"),
         ({"topology": {"kind": "ring", "n": 1001}}, "supports 1,000 nodes"),
         ({"topology": nx.cycle_graph(6, nx.DiGraph)}, "pairwise needs an undirected graph"),
+        ({"adversary": {"kind": "sign_flip", "nodes": [1]}}, "does not support an adversary"),
+        ({"problem": NETWORK | {"local": ["2"]}}, "problem.local: diff2_gossip always sends whole models"),
         ({"problem": {"kind": "logistic", "data": {"kind": "breast_cancer"}, "weights": [0, *[1] * 5]}}, "weight 0"),
     ],
 )
@@ -297,6 +310,20 @@ def test_the_audit_confirms_the_guarantee_against_the_worst_coalition(algorithm)
     assert verdict.mu_measured == pytest.approx(verdict.mu_claimed, rel=0.1)
     assert verdict.noise == pytest.approx(dict.fromkeys(verdict.noise, 1), abs=0.04)
     assert abs(verdict.correlation["workers"]) < 0.05
+
+
+@pytest.mark.slow
+def test_the_audit_finds_the_heaviest_node_if_rows_are_not_in_its_order():
+    """Node 2 has the largest weight and another row. Its canaries reach the claimed sensitivity, and no more."""
+    graph = nx.Graph()
+    graph.add_nodes_from(range(6))
+    nx.add_cycle(graph, [0, 3, 1, 5, 2, 4])
+    problem = {"kind": "logistic", "data": {"kind": "breast_cancer"}, "weights": [1, 1, 3, 1, 2, 1]}
+    p = prepared_run(SMALL | {"topology": graph, "problem": problem, "schedule": {"horizon": 2}})
+    assert p.topology.position[2] != 2
+    verdict = audit(p, 160)
+    assert verdict.broken is None
+    assert verdict.reach["refresh"] == pytest.approx(1, rel=1e-4)
 
 
 @pytest.mark.slow
