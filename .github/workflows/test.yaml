@@ -21,6 +21,8 @@ jobs:
           make .venv/bin/pip
           .venv/bin/pip install --constraint constraints.txt --index-url https://download.pytorch.org/whl/cpu --no-deps torch
       - run: make test
+      - run: make lint
+        if: ${{ !cancelled() }}
 
   quickstart:
     strategy:

@@ -1,22 +1,26 @@
 """Result folders of earlier versions can be opened, compared, plotted and resumed (`formats/make.py` wrote them)."""
 
 import json
-import shutil
-from pathlib import Path
+from pathlib import PurePosixPath
 
 import pandas as pd
 import pytest
+from support.formats import VERSIONS, folders_with, stored, unpack
 
 import fedsim
 from fedsim.report.page import write
 from fedsim.results.frames import read_frames
 
-FORMATS = Path(__file__).with_name("formats")
-VERSIONS = sorted(path.name for path in FORMATS.iterdir() if path.is_dir() and path.name != "__pycache__")
 # Four of these runs of 0.2.0 had finished before they saw the signal. Those called NAME-midway had not.
-INTERRUPTED = [
-    (version, path.name) for version in VERSIONS for path in sorted((FORMATS / version / "interrupted").iterdir())
-]
+INTERRUPTED = [(folder.parts[0], folder.name) for folder in folders_with("*/interrupted/*/run.json")]
+
+
+def versions_with(file):
+    return [folder.parts[0] for folder in folders_with(f"*/{file}")]
+
+
+def stored_json(version, name):
+    return json.loads(stored()[PurePosixPath(version, name)])
 
 
 @pytest.fixture
@@ -24,11 +28,17 @@ def saved(tmp_path):
     """Return a copy of a folder that an earlier version wrote, next to the data files of this version."""
 
     def copy(version, *parts):
-        if (FORMATS / version / "data").exists():
-            shutil.copytree(FORMATS / version / "data", tmp_path / "data")
-        return Path(shutil.copytree(FORMATS.joinpath(version, *parts), tmp_path / parts[-1]))
+        if version in versions_with("data/0.csv"):
+            unpack(f"{version}/data", tmp_path / "data")
+        return unpack(PurePosixPath(version, *parts), tmp_path / parts[-1])
 
     return copy
+
+
+def test_every_release_has_its_archive(pytestconfig):
+    """Without one, the tests of this file would leave the version out unnoticed."""
+    lines = (pytestconfig.rootpath / ".ci" / "releases").read_text().splitlines()[1:]
+    assert {line.split()[0] for line in lines} <= {*VERSIONS}
 
 
 def assert_ends_as(result, expected):
@@ -40,24 +50,24 @@ def assert_ends_as(result, expected):
 @pytest.mark.parametrize(("version", "name"), INTERRUPTED)
 def test_an_interrupted_run_of_an_earlier_version_resumes(version, name, saved):
     """It ends with the metrics and counts of a run that was never interrupted."""
-    expected = json.loads((FORMATS / version / "expected.json").read_text())[name.removesuffix("-midway")]
+    expected = stored_json(version, "expected.json")[name.removesuffix("-midway")]
     result = fedsim.resume(saved(version, "interrupted", name))
     assert result.facts["status"] == "finished"
     assert_ends_as(result, expected)
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_every_kind_of_run_is_stored_before_its_end(version):
+def test_every_kind_of_run_is_stored_before_its_end(version, saved):
     """Resuming a finished run would prove nothing about its checkpoint."""
-    runs = [fedsim.load(folder) for folder in (FORMATS / version / "interrupted").iterdir()]
+    runs = [fedsim.load(folder) for folder in saved(version, "interrupted").iterdir()]
     unfinished = {run.facts["name"] for run in runs if run.status == "interrupted"}
-    assert unfinished == set(json.loads((FORMATS / version / "expected.json").read_text()))
+    assert unfinished == set(stored_json(version, "expected.json"))
 
 
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_killed_run_of_an_earlier_version_resumes(version, saved):
     """Its metrics are still an open stream, and `run.json` says that it runs."""
-    expected = json.loads((FORMATS / version / "expected.json").read_text())["rounds"]
+    expected = stored_json(version, "expected.json")["rounds"]
     assert_ends_as(fedsim.resume(saved(version, "killed")), expected)
 
 
@@ -86,7 +96,7 @@ def test_a_sweep_computes_its_cells_again_in_a_new_version(version, saved):
     assert {file: after[file] for file in before} == before
 
 
-@pytest.mark.parametrize("version", [version for version in VERSIONS if (FORMATS / version / "search").exists()])
+@pytest.mark.parametrize("version", versions_with("search/study.json"))
 def test_a_search_of_an_earlier_version_has_its_page(version, saved):
     """Pruned runs, the selection and the frames of the graph are read."""
     study = fedsim.load(saved(version, "search"))
@@ -95,7 +105,7 @@ def test_a_search_of_an_earlier_version_has_its_page(version, saved):
     assert "Selected cells" in write(study.folder).read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("version", [version for version in VERSIONS if (FORMATS / version / "tuned").exists()])
+@pytest.mark.parametrize("version", versions_with("tuned/study.json"))
 def test_the_table_of_trials_of_an_earlier_version_is_read(version, saved):
     """The selected step is that of the trial which reached the target with the fewest communications."""
     study = fedsim.load(saved(version, "tuned"))
@@ -108,7 +118,7 @@ def test_the_table_of_trials_of_an_earlier_version_is_read(version, saved):
     assert "Selected cells" in write(study.folder).read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("version", [version for version in VERSIONS if (FORMATS / version / "per-seed").exists()])
+@pytest.mark.parametrize("version", versions_with("per-seed/study.json"))
 def test_the_tunings_for_each_seed_of_an_earlier_version_are_read(version, saved):
     """Each reported run has the step of its own tuning, and the answer knows this."""
     study = fedsim.load(saved(version, "per-seed"))
@@ -119,14 +129,15 @@ def test_the_tunings_for_each_seed_of_an_earlier_version_are_read(version, saved
     assert standing.tuned.per_seed
 
 
-@pytest.mark.parametrize("version", [version for version in VERSIONS if (FORMATS / version / "fitted").exists()])
+@pytest.mark.parametrize("version", versions_with("predictions.json"))
 @pytest.mark.parametrize("name", ["linear", "network"])
 def test_a_run_of_an_earlier_version_predicts_without_its_training_data(version, name, tmp_path):
     """Raw rows with categories and a missing cell get the probabilities that this version gave them."""
-    result = fedsim.load(shutil.copytree(FORMATS / version / "fitted" / name, tmp_path / name))
-    expected = json.loads((FORMATS / version / "predictions.json").read_text())[name]
+    result = fedsim.load(unpack(f"{version}/fitted/{name}", tmp_path / name))
+    new_rows = unpack(f"{version}/data", tmp_path / "new") / "3.csv"
+    expected = stored_json(version, "predictions.json")[name]
     with pytest.warns(UserWarning, match="filled as in training: 'x' in 1 of 8 rows"):
-        probabilities = result.predict_proba(FORMATS / version / "data" / "3.csv")
+        probabilities = result.predict_proba(new_rows)
     pd.testing.assert_frame_equal(probabilities, pd.DataFrame(expected))
 
 

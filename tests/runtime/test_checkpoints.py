@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.formats import unpack
 from support.runs import interrupted_run
 
 import fedsim
@@ -24,8 +25,6 @@ from fedsim.scenario import sections
 from fedsim.scenario.load import load_study
 from fedsim.scenario.sections import Schedule
 from fedsim.study.pending import read_pending_run
-
-OLD = Path(__file__).parents[1] / "results/formats/0.1.0"
 
 ROUNDS = {
     "name": "rounds",
@@ -185,7 +184,7 @@ def test_step_sizes_of_a_schedule_are_kept_as_well(tmp_path, monkeypatch):
 
 def test_a_run_that_another_version_continues_says_so(tmp_path):
     """A resumed run has a note, and so has a comparison. A run of this version has none."""
-    folder = Path(shutil.copytree(OLD / "interrupted/rounds", tmp_path / "old"))
+    folder = unpack("0.1.0/interrupted/rounds", tmp_path / "old")
     resumed = fedsim.resume(folder)
     (note,) = (text for text in resumed.facts["notes"] if "changelog" in text)
     assert note.startswith(f"started with fedsim 0.1.0 and continued with {fedsim.__version__}")
@@ -197,7 +196,7 @@ def test_a_run_that_another_version_continues_says_so(tmp_path):
 
 def test_a_run_of_the_first_version_keeps_its_defaults(tmp_path, monkeypatch):
     """It did not record them, so a table does; what the scenario gives comes first."""
-    folder = Path(shutil.copytree(OLD / "interrupted/rounds", tmp_path / "old"))
+    folder = unpack("0.1.0/interrupted/rounds", tmp_path / "old")
     monkeypatch.setattr("fedsim.runtime.parameters.first_defaults", lambda *_: {"order": "diging", "eta": 9.0})
     prepared, started = as_started(prepare(read_pending_run(folder)), folder)
     assert (started.version, prepared.algorithm.order, prepared.algorithm.eta) == ("0.1.0", "diging", 0.02)

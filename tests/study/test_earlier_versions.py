@@ -1,18 +1,17 @@
 """No command replaces a finished study of an earlier version without keeping it."""
 
 import os
-import shutil
 from pathlib import Path
 
 import pytest
+from support.formats import folders_with, unpack
 
 import fedsim
 from fedsim.results.versions import version_of
 from fedsim.runtime.play import play
 from fedsim.study import driver
 
-FORMATS = Path(__file__).parents[1] / "results/formats"
-STORED = sorted(str(file.parent.relative_to(FORMATS)) for file in FORMATS.glob("*/*/study.json"))
+STORED = [*map(str, folders_with("*/*/study.json"))]
 
 
 def files_in(folder):
@@ -26,9 +25,9 @@ def content(folder):
 
 @pytest.mark.parametrize("name", STORED)
 def test_resume_changes_no_file_of_a_finished_study(tmp_path, name):
-    folder = shutil.copytree(FORMATS / name, tmp_path / "study")
-    before = files_in(folder)
-    assert fedsim.resume(folder).digest == fedsim.load(FORMATS / name).digest
+    folder = unpack(name, tmp_path / "study")
+    before, digest = files_in(folder), fedsim.load(folder).digest
+    assert fedsim.resume(folder).digest == digest
     assert files_in(folder) == before
 
 
@@ -67,7 +66,7 @@ def refuse(*_, **__):
 @pytest.mark.parametrize(("name", "has_links"), [("0.8.0/tuned", True), ("0.6.0/search", False), ("0.9.0/sweep", True)])
 def test_a_repeated_study_says_so_first_and_keeps_the_earlier_one(tmp_path, monkeypatch, capsys, name, has_links):
     """If the repetition is interrupted, `resume` continues it, and makes no further copy."""
-    folder = shutil.copytree(FORMATS / name, tmp_path / "study")
+    folder = unpack(name, tmp_path / "study")
     version = Path(name).parent.name
     source = fedsim.load(folder).facts["source"]
     with monkeypatch.context() as patch:
@@ -83,7 +82,7 @@ def test_a_repeated_study_says_so_first_and_keeps_the_earlier_one(tmp_path, monk
     assert {version_of(run.facts) for run in study.cells} == {fedsim.__version__}
     assert "has computed" not in capsys.readouterr().err
     assert [*folder.glob("*earlier*")] == [folder / f"earlier-{version}"]
-    assert content(folder / f"earlier-{version}") == content(FORMATS / name)
+    assert content(folder / f"earlier-{version}") == content(unpack(name, tmp_path / "original"))
 
 
 @pytest.mark.slow

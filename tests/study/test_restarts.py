@@ -11,6 +11,7 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
+from support.formats import VERSIONS, unpack
 from support.launching import cli
 
 import fedsim
@@ -19,7 +20,6 @@ from fedsim.errors import Stopped
 from fedsim.study import restarts
 from fedsim.system import job, locks
 
-FORMATS = Path(__file__).parents[1] / "results" / "formats"
 PLAIN = {
     "name": "s",
     "topology": {"kind": "ring", "n": 4},
@@ -273,16 +273,16 @@ def test_the_note_names_options_that_are_kept(start, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", sorted(path.name for path in FORMATS.glob("0.*")))
+@pytest.mark.parametrize("version", VERSIONS)
 def test_folders_of_earlier_versions_continue_under_requeued(start, version):
     """They have no mark, and may have recorded fewer defaults."""
-    shutil.copytree(FORMATS / version / "killed", "out")
+    unpack(f"{version}/killed", "out")
     shutil.copy("out/scenario.yaml", "s.yaml")
     with pytest.raises(fedsim.InputError, match="another scenario"):
         fedsim.run("s.yaml", overrides=["seed=99"], folder="out", requeued=True)
     assert fedsim.run("s.yaml", folder="out", requeued=True).status == "finished"
 
-    shutil.copytree(FORMATS / version / "sweep", "sweep")
+    unpack(f"{version}/sweep", "sweep")
     before = fedsim.load("sweep")
     source = before.facts["source"]
     after = fedsim.run(source["source"], overrides=source["overrides"], folder="sweep", requeued=True)

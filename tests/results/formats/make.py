@@ -1,6 +1,6 @@
-"""Write one folder of results for each kind of run: `python tests/results/formats/make.py FOLDER`.
+"""Write an archive with results for each kind of run: `python tests/results/formats/make.py`.
 
-Run it with the code of a released version, and add the result as `tests/results/formats/VERSION`. Later versions must
+Run it with the code of a released version, and add the new `tests/results/formats/VERSION.tar.xz`. Later versions must
 open, compare, plot and resume these folders. `expected.json` holds the last row of metrics of the same runs without an
 interruption, and `predictions.json` the probabilities that the runs in `fitted` give to the rows of `data/3.csv`.
 """
@@ -9,7 +9,7 @@ import json
 import os
 import shutil
 import signal
-import sys
+import tarfile
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -188,7 +188,19 @@ def main(root: Path) -> None:
     (root / "predictions.json").write_text(json.dumps(predictions, indent=1) + "\n")
 
 
+def pack(root: Path) -> Path:
+    """Write the files of a version's folder into its archive, without their owners and dates."""
+    target = Path(__file__).with_name(f"{root.name}.tar.xz")
+    with tarfile.open(target, "x:xz") as archive:
+        for file in sorted(filter(Path.is_file, root.rglob("*"))):
+            entry = tarfile.TarInfo(file.relative_to(root.parent).as_posix())
+            entry.size = file.stat().st_size
+            with file.open("rb") as content:
+                archive.addfile(entry, content)
+    return target
+
+
 if __name__ == "__main__":
-    target = Path(sys.argv[1]).resolve()
-    shutil.rmtree(target, ignore_errors=True)
-    main(target)
+    with tempfile.TemporaryDirectory() as scratch:
+        main(Path(scratch, fedsim.__version__))
+        print(pack(Path(scratch, fedsim.__version__)))
