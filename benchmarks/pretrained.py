@@ -38,6 +38,11 @@ FRAMES = (
 )
 STEPS = 0.1, 0.3, 1.0, 3.0
 BATCH = {"size": 8}
+# A round reads all records, but the method needs as many steps as the others. A larger `clip_diff` amplifies the noise.
+DIFF2 = {
+    "algorithm": {"kind": "diff2_gossip", "clip_grad": 1, "clip_diff": 0.1, "restart_period": 2},
+    "schedule": {"horizon": 40},
+}
 METHODS: dict[str, dict[str, Any]] = {
     "dadao": {
         "algorithm": {"kind": "dadao", "batch": BATCH},
@@ -47,11 +52,8 @@ METHODS: dict[str, dict[str, Any]] = {
     "cdproxsgt": {
         "algorithm": {"kind": "cdproxsgt", "batch": BATCH, "compress": {"kind": "top_k", "ratio": 0.3}, "copies": "x0"}
     },
-    "diff2_gossip": {
-        "algorithm": {"kind": "diff2_gossip", "clip_grad": 1, "clip_diff": 1, "restart_period": 2},
-        "privacy": {"epsilon": 8, "delta": 1e-5},
-        "schedule": {"horizon": 4},  # A round reads all records, so this is the work of 32 batches.
-    },
+    "diff2_gossip": DIFF2 | {"privacy": {"epsilon": 8, "delta": 1e-5}},
+    "diff2_gossip without noise": DIFF2,
 }
 
 
@@ -157,7 +159,7 @@ def fine_tuned(folder: Path, **sections: Any) -> Any:
         "topology": {"kind": "ring", "n": 4},
         "problem": fedsim.Network(classifier, records, step=step, collate=collate, task="classes"),
         "schedule": {"horizon": 32},
-        "record": {"every": 32, "metrics": ["validation_loss", "test_accuracy"]},
+        "record": {"every": 40, "metrics": ["validation_loss", "test_accuracy"]},
     }
     return fedsim.run(**common | sections, folder=folder)
 
