@@ -330,7 +330,8 @@ class DIFF2GD(PrivateAlgorithm):
         kappa_T = reported.get("kappa T", 0.0)  # a run without privacy has no noise, and lacks this constant
         if kappa_T > 1 and int(self.restart_period) > 1:
             return (
-                f"kappa T = {kappa_T:.3g} > 1: the noise of differences amplifies itself. Use a shorter restart_period",
+                "the noise grows between two full gradients, since noise lengthens the steps, and longer steps get more"
+                f" noise (their feedback kappa T = {kappa_T:.3g} exceeds 1). Use a shorter restart_period",
             )
         return ()
 

@@ -21,6 +21,11 @@ if TYPE_CHECKING:
 
 _MAX_NODES_WITHOUT_PROGRESS = 300  # On larger graphs, `rates` may take long, and shows the solver's progress.
 _MAX_NODES_IN_FIGURE = 2000
+_LIMIT_BY_SET = {
+    "total": "all edges share one budget (--set total)",
+    "node_rate": "each node has a limit on the exchanges that it starts (--set node_rate)",
+    "node_bandwidth": "each node has a limit on all its exchanges (--set node_bandwidth)",
+}
 
 
 def check(
@@ -256,10 +261,12 @@ def _print_rates(table: RatesTable) -> None:
         gap = "" if row["gap"] is None else f"{row['gap']:.1e}"
         numbers = (f"{row[column]:.6g}" for column in table.columns)
         rich_table.add_row(name, *numbers, percent(table.saved("uniform", name)), gap)
-    print(f"{facts['topology']}: {table.topology.summary}; set {facts['set']}\n")
+    print(f"{facts['topology']}: {table.topology.summary}; {_LIMIT_BY_SET[table.set]}\n")
     # For files, rich assumes 80 columns and cuts lines.
     Console(width=None if sys.stdout.isatty() else 100).print(rich_table)
-    print(f"\n{table.summary()}")
+    scale = "chi1 and chi2 hold within this limit. A run multiplies the rates by sqrt(2 chi1 chi2) by default, so"
+    print(wrapped(f"\n{scale} `fedsim check` shows both divided by that factor.", sys.stdout, indent=0))
+    print(table.summary())
     for note in table.notes():
         print(f"note: {note}")
 

@@ -77,7 +77,7 @@ def results_folder_hint(error: BaseException) -> str:
     if vars(error).get("has_printed_result"):
         return ""
     if isinstance(error, Diverged):
-        return f"\nresults  {folder}\nreport   fedsim report {shell_word(folder)}"
+        return f"\nsaved    {folder}\nreport   fedsim report {shell_word(folder)}"
     resume_hint = continuation(Path(folder))
     if not resume_hint:  # The folder contains no run or study.
         return ""
@@ -86,7 +86,7 @@ def results_folder_hint(error: BaseException) -> str:
         resume_hint = "the same command continues it"
     elif "SLURM_JOB_ID" in os.environ:
         resume_hint = f"in another Slurm job, {resume_hint}"
-    return f"\nresults  {folder}; {resume_hint}"
+    return f"\nsaved    {folder}; {resume_hint}"
 
 
 def tell_torchrun(message: str) -> None:

@@ -16,6 +16,10 @@ from fedsim.files import writing
 if TYPE_CHECKING:
     from fedsim.results.result import Result
 
+Label = Annotated[
+    list[str] | None, typer.Option(metavar="NAME=LABEL", help="Show a variant under another name. Repeat it for more.")
+]
+
 
 def plot(
     folders: Annotated[list[Path], typer.Argument(help="Folders of runs or studies, drawn together.")],
@@ -47,6 +51,7 @@ def plot(
     ] = False,
     at: Annotated[list[float] | None, typer.Option(help="With --graph: a round or time. Repeat it for more.")] = None,
     variant: Annotated[list[str] | None, typer.Option(help="With --graph: a variant. Repeat it for more.")] = None,
+    label: Label = None,
 ) -> None:
     """Plot metrics against costs, as PNG, SVG and PDF. The default metric is distance if it was recorded, else loss."""
     import fedsim.results.plots
@@ -57,7 +62,7 @@ def plot(
         has_curve_options = metric or against or certified or panels or across or ylim or notes or not theory
         if has_curve_options:
             raise InputError("--graph: this figure has no curves. Use only --at, --variant, --out and --width with it")
-        print(*fedsim.plot_graph(results, at=at, variants=variant, out=out, width=width), sep="\n")  # type: ignore[arg-type]
+        print(*fedsim.plot_graph(results, at=at, variants=variant, out=out, width=width, labels=label), sep="\n")  # type: ignore[arg-type]
         return
 
     if at or variant:
@@ -75,6 +80,7 @@ def plot(
         "across": across,
         "ylim": ylim or None,  # either end may be left out: "1e-12," only sets the lower limit
         "notes": notes,
+        "labels": label,
     }
     for file in fedsim.results.plots.plot(results, **options):
         print(file)
@@ -136,6 +142,7 @@ def compare(
     ] = None,
     out: Annotated[Path | None, typer.Option(help="Write the table to this file.")] = None,
     as_json: Json = False,
+    label: Label = None,
 ) -> None:
     """Compare variants by the cost to reach a value, or by the value at a given cost."""
     import fedsim.results.compare
@@ -152,11 +159,16 @@ def compare(
                 " --reference and --pivot."
             )
         from fedsim.results import clients as client_tables
+        from fedsim.results.labels import labelled
+        from fedsim.results.result import several
 
-        frame = client_tables.compare_clients(folders, columns)
+        results = labelled(several(folders), label, publish=text_format == "latex")
+        frame = client_tables.compare_clients(results, columns)
         text = tables.as_json(frame) if as_json else client_tables.written(frame, text_format)
     else:
-        frame = fedsim.results.compare.compare(folders, to=to, at=at, reference=reference, columns=columns, pivot=pivot)
+        frame = fedsim.results.compare.compare(
+            folders, to=to, at=at, reference=reference, columns=columns, pivot=pivot, labels=label
+        )
         if as_json and "outcomes" in frame.attrs:
             frame["outcome"] = frame.attrs["outcomes"]
         text = tables.as_json(frame) if as_json else tables.written(frame, text_format)  # type: ignore[arg-type]

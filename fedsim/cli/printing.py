@@ -18,7 +18,7 @@ from fedsim.system.wrapping import labelled, wrapped
 if TYPE_CHECKING:
     from fedsim.results.answer import Answer
 
-LABEL_BY_SUFFIX = {".tex": "table", ".html": "page"}
+MOST_FILES = 4
 MOST_METRICS = 4
 MOST_COORDINATES = 20
 
@@ -77,7 +77,9 @@ def print_result(
         study_answer = answer(result)
     files, notes_on_files = _write_files(result, study_answer) if with_figures else ([], [])
     lines_below = _note_lines(result, notes_on_files)
-    if is_sweep:
+    # A tuning tries values that diverge or are invalid on purpose, and the page lists them.
+    expected = {"finished", "pruned", "diverged", "refused"} if "select" in result.facts else {"finished"}
+    if is_sweep and any(run.outcome not in expected for run in result.cells):
         from fedsim.study.sweep import counts
 
         lines_below.append(labelled("runs", counts(result), sys.stdout))
@@ -87,17 +89,28 @@ def print_result(
     if claim := " ".join(claim_of(result).split()):
         subject = "The scenario" if is_unchanged else "The full, unchanged scenario"
         print(labelled("claim", printable(f"{subject} states: {claim}"), sys.stdout), end="\n\n")
-    n_processes = connected().size
-    if n_processes > 1 and "algorithm" in result.facts:
-        print(f"{result.facts['algorithm']} on {n_processes} processes, digest {result.digest}")
-        if job := result.facts.get("job"):
-            print(f"the run took {job['seconds']:,.1f} s, {100 * job['observation_share']:.0f} % for observations")
+    if "algorithm" in result.facts:
+        print(printable(_subject(result)))
     if study_answer:
         _print_answer(study_answer, n_lines_below=sum(line.count("\n") + 1 for line in lines_below))
     if len(result.runs) == 1:
         for label, text in _result_lines(result.runs[0]):
             print(labelled(label, printable(text), sys.stdout))
+    if (n_processes := connected().size) > 1 and "algorithm" in result.facts:
+        job = result.facts.get("job")
+        took = f" took {job['seconds']:,.1f} s, {100 * job['observation_share']:.0f} % of it for metrics" if job else ""
+        print(f"job      {n_processes} processes{took}\ndigest   {result.digest} (the hash of the final state)")
     print("\n".join(lines_below))
+
+
+def _subject(run: Any) -> str:
+    """Return a line that names the method and the graph of a run."""
+    from fedsim.results.labels import published_name
+
+    graph = run.facts["topology"]
+    rates = " with SDP rates" if (run.settings.get("rates") or {}).get("kind") == "sdp" else ""
+    edges = f", {graph['edges']:,} edges" if graph["edges"] else ""
+    return f"{published_name(run.facts['algorithm'])}{rates} on {graph['name']}: {graph['n']:,} nodes{edges}"
 
 
 def _point_as_text(point: Any, facts: dict[str, Any]) -> str:
@@ -112,7 +125,7 @@ def _point_as_text(point: Any, facts: dict[str, Any]) -> str:
 def _result_lines(run: Any) -> Iterator[tuple[str, str]]:
     """Yield labels and texts: the main metrics of a run from start to end, a black box's point, and the main costs."""
     from fedsim.results.comparison.choices import default_costs, default_metric, has_spent
-    from fedsim.results.result_line import as_text, course_of
+    from fedsim.results.result_line import course_of, with_unit
 
     if not run.observations:
         return
@@ -131,7 +144,7 @@ def _result_lines(run: Any) -> Iterator[tuple[str, str]]:
                 yield "point", _point_as_text(point, run.facts.get("problem") or {})
 
     costs = dict.fromkeys([*CLOCKS, *default_costs([run]), "bytes", "epsilon", "wall_seconds"])
-    if spent := [f"{name} {as_text(name, run.last(name))}" for name in costs if has_spent(run, name)]:
+    if spent := [with_unit(name, run.last(name)) for name in costs if has_spent(run, name)]:
         yield "costs", "; ".join(spent)
 
 
@@ -147,21 +160,13 @@ def _print_answer(study_answer: Answer, n_lines_below: int) -> None:
 
 
 def _file_lines(folder: Path, files: list[Path]) -> list[str]:
-    """Return lines with the folder and its files, and the command for a report if none was written."""
-    lines = [f"results  {folder}"]
-    for label in ("table", "page", "figure"):
-        files_with_label = [file for file in files if _label_of(file) == label]
-        # There may be several figures, in several formats. A screen only has room for the first.
-        shown = files_with_label[:1] if sys.stdout.isatty() else files_with_label
-        lines += [f"{label:<8} {file}" for file in shown]
+    """Return a line with the folder and its files, and the command for a report if none was written."""
+    in_order = sorted(files, key=lambda file: (file.suffix != ".html", file.suffix != ".tex"))
+    names = few([file.relative_to(folder).as_posix() for file in in_order], MOST_FILES)
+    lines = [f"saved    {folder}: {names}" if files else f"saved    {folder}"]
     if not any(file.suffix == ".html" for file in files):
         lines.append(f"report   fedsim report {shell_word(folder)}")
     return lines
-
-
-def _label_of(file: Path) -> str:
-    """Return the word that is printed before a file: "table", "page" or "figure"."""
-    return LABEL_BY_SUFFIX.get(file.suffix, "figure")
 
 
 def _write_files(result: Any, study_answer: Answer | None) -> tuple[list[Path], list[str]]:
@@ -181,9 +186,15 @@ def _write_files(result: Any, study_answer: Answer | None) -> tuple[list[Path], 
         return files, []
 
     # These import pandas.
+    from fedsim.results.answer import answer
     from fedsim.results.compare import compare, ranking_as_latex
     from fedsim.results.comparison.choices import stated_question
     from fedsim.results.comparison.tables import written
+    from fedsim.results.labels import published
+
+    if "baselines" in result.facts:
+        result = published(result)
+        study_answer = answer(result)
 
     # The table answers the question of the headline. If a default answer also compares costs, it has these instead.
     question = study_answer.question
@@ -205,12 +216,11 @@ def _write_files(result: Any, study_answer: Answer | None) -> tuple[list[Path], 
 def _note_lines(result: Any, further: Iterable[str]) -> list[str]:
     """Return the notes of a result that this command has not printed yet, and then its privacy guarantee."""
     from fedsim.privacy.statement import statement
-    from fedsim.results.compare import identical_seed_notes
     from fedsim.results.comparison.notes import notes_of, overlap_notes
     from fedsim.results.versions import notes_on_versions
     from fedsim.study.plan import ANNOUNCED
 
-    notes = [*notes_of(result), *overlap_notes(result), *identical_seed_notes(result)]
+    notes = [*notes_of(result), *overlap_notes(result)]
     notes += [*notes_on_versions(result.runs), *further]
     lines = [labelled("note", note, sys.stdout) for note in dict.fromkeys(notes) if note not in ANNOUNCED]
     return lines + [wrapped(line, sys.stdout) for line in statement(result.facts)]

@@ -519,6 +519,9 @@ function drawTuning() {
     (cell) => (!cell.view || !view()?.title || cell.view === view().title) && !isHidden(cell),
   );
   const keys = [...new Set([...cells, ...data.tuning.cells].flatMap((cell) => Object.keys(cell.values)))];
+  // The chart opens on the first key, which should have several values.
+  const isFixed = (key) => new Set(cells.filter((cell) => key in cell.values).map((cell) => cell.values[key])).size < 2;
+  keys.sort((a, b) => isFixed(a) - isFixed(b));
   const key = menu("parameter", [...keys, ...(isSearch ? ["trial"] : [])]);
   const placeOf = (cell) => (key === "trial" ? cell.trial : cell.values[key]);
   const shown = cells.filter((cell) => placeOf(cell) !== undefined);

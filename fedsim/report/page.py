@@ -29,6 +29,7 @@ from fedsim.results.comparison.notes import notes_of, overlap_notes
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tables import spread_text, texts
 from fedsim.results.folder import PAGE, write_whole
+from fedsim.results.labels import published
 from fedsim.results.ownership import refuse_unsafe_folder
 from fedsim.results.result import Result, StudyResult, load, with_runs
 
@@ -60,7 +61,7 @@ def write(folder: str | Path, out: str | Path | None = None) -> Path:
 
 def html(result: Result | StudyResult) -> str:
     """Return the page. It does not depend on the date or the machine, so equal folders give equal pages."""
-    study_answer = answer(with_runs(result))
+    study_answer = answer(published(with_runs(result)))
     return page_of(live_data(study_answer, details_of(study_answer)))
 
 

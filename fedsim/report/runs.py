@@ -10,6 +10,7 @@ from fedsim.errors import few
 from fedsim.report.parts import Table, median_with_quartiles, setting_text, text_of
 from fedsim.results.comparison.curves import outcome_summary, variants
 from fedsim.results.comparison.grouping import dotted_items
+from fedsim.results.labels import published_name
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
@@ -47,7 +48,7 @@ def subject(runs: list[Result]) -> str:
     if not facts_by_run:
         return ""
     distinct_names_by_title = {
-        "Method": dict.fromkeys(facts["algorithm"] for facts in facts_by_run),
+        "Method": dict.fromkeys(published_name(facts["algorithm"]) for facts in facts_by_run),
         "Problem": dict.fromkeys(_problem_name(facts["problem"]) for facts in facts_by_run),
         "Graph": dict.fromkeys(_graph_name(**facts["topology"]) for facts in facts_by_run),
     }

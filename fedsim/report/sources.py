@@ -14,6 +14,7 @@ from fedsim.privacy.statement import MEANING as RELATIONS
 from fedsim.privacy.statement import pairwise_protection, weakest_assumptions
 from fedsim.report.parts import Table, setting_text, text_of
 from fedsim.report.runs import first_run_by_variant
+from fedsim.results.labels import published_name
 from fedsim.results.result import guarantee_in
 
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ class Source:
         guarantees: the bound of each variant as text, with the violated assumptions.
     """
 
-    kind: str
+    name: str
     paper: str
     provenance: str
     variants: list[str]
@@ -66,7 +67,7 @@ def _source(kind: str, run_by_variant: dict[str, Result]) -> Source:
     text = _documentation(kind)
     paragraphs = [" ".join(paragraph.split()) for paragraph in text.split("\n\n")]
     return Source(
-        kind=kind,
+        name=published_name(kind),
         paper=facts["paper"],
         provenance=MEANING.get(facts["provenance"]) or str(facts["provenance"]),
         variants=list(run_by_variant),

@@ -21,6 +21,7 @@ from fedsim.errors import FedsimError, InputError
 from fedsim.report.page import details_of, live_data, no_data, page_of
 from fedsim.results.answer import answer
 from fedsim.results.folder import FRAMES, RUN, RunFolder
+from fedsim.results.labels import published
 from fedsim.results.recorder import PARQUET, STREAM
 from fedsim.results.result import STUDY, Folder, Result, load, with_runs
 from fedsim.results.trials import TABLE, offsets_in
@@ -118,7 +119,7 @@ class Watch:
 
         # The details are the sections that the page shows on request. Their HTML is slow to write, so it only gets
         # figures when all runs have ended. Until then, it is reused as long as no status changes.
-        study_answer = answer(result)
+        study_answer = answer(published(result))
         has_ended = all(run.ending.has_ended for run in runs)
         details_html = self._details_html
         if has_ended or statuses != self._statuses:

@@ -423,6 +423,14 @@ class StudyResult(_Folder):
         """The runs, in the order of the scenario."""
         return [Result(self.folder / name) for name in self.facts["runs"]]
 
+    def last(self, name: str) -> float:
+        """Return the last value of a column of the only reported run.
+
+        Raises:
+            InputError: there are several runs. Use `runs`, or `metrics`.
+        """
+        return _only_run(self).last(name)
+
     @property
     def cells(self) -> list[Result]:
         """All runs of a sweep, in the order of their cell numbers: the tuning runs, and then the reported runs."""

@@ -1,4 +1,4 @@
-"""The sentence on one metric of a run, in the units of its target, and next to the score of a constant."""
+"""The texts on one metric or cost of a run, with its units, and next to the score of a constant prediction."""
 
 from __future__ import annotations
 
@@ -8,6 +8,15 @@ import numpy as np
 
 from fedsim.columns import column_of, score_in, with_guarantee_kept
 from fedsim.results.folder import PREPARATION
+from fedsim.system.memory import in_units
+
+TEXT_BY_COST = {
+    "round": "{} rounds",
+    "time": "{} units of simulated time",
+    "cluster_seconds": "{} s on the simulated cluster",
+    "wall_seconds": "{} s of real time",
+    "epsilon": "epsilon {}",
+}
 
 
 def course_of(run: Any, name: str) -> str:
@@ -23,8 +32,9 @@ def course_of(run: Any, name: str) -> str:
     text = f"{name} {course} {as_text(name, factor * run.last(name))}{units}"
     if (constant := run.facts.get("constant", {}).get(name)) is not None:
         is_better = run.last(name) > constant if name == "test_accuracy" else run.last(name) < constant
-        verdict = "; a constant has" if is_better else ", which is no better than a constant with"
-        text += f"{verdict} {as_text(name, factor * constant)}"
+        rival = "always predicting the same " + ("class" if name == "test_accuracy" else "value")
+        score = as_text(name, factor * constant)
+        text += f"; {rival} gives {score}" if is_better else f", which is no better than {rival} ({score})"
     return text
 
 
@@ -37,6 +47,13 @@ def _units_of(metric: str, fitted: Any) -> tuple[float, str]:
     if score == "loss" and fitted.outputs.has_squared_loss:
         return scale**2, f" in squared units of {target}"
     return (scale, f" in units of {target}") if score == "mae" else (1.0, "")
+
+
+def with_unit(cost: str, amount: float) -> str:
+    """Return a cost such as "1,200 gradients"."""
+    if cost == "bytes":
+        return f"{in_units(amount)} sent"
+    return TEXT_BY_COST.get(cost, "{} " + cost.replace("_", " ")).format(as_text(cost, amount))
 
 
 def as_text(name: str, value: float) -> str:

@@ -179,7 +179,7 @@ class ValidationErrors:
         if missing_key == "kind" and self.origin.is_replaced(section):
             name = ".".join(section)
             return f". The override replaces the whole section {name}. To change a single key, use {name}.KEY"
-        if missing_key != "kind" and self.origin.has_new_kind(section):
+        if self.origin.has_new_kind(section) and missing_key in self.origin.dropped.get(tuple(section), ()):
             return ". A new kind removes the other keys of its section, so give this key again"
         return ""
 
@@ -316,7 +316,8 @@ def _build_algorithm(values: Mapping[str, Any], base: Path) -> Any:
             # The missing key may be the section that holds the step size, such as `optimiser`.
             if text == MISSING and f"{step_key(cls)}.".startswith(f"{key}."):
                 remedy[LR] = 1e-3
-                text += f". Set the step size, whose other name is {LR}, {OR_TUNE}"
+                other_name = "" if key == step_key(cls) else f", whose other name is {LR}"
+                text += f". Set the step size{other_name}, {OR_TUNE}"
             elif text == MISSING and (axis := space.get(key)):
                 remedy[f"algorithm.{key}"] = axis.start if isinstance(axis, Around) else axis[0]
                 text += f". Set it, {OR_TUNE}" if LR not in remedy else ""

@@ -33,6 +33,7 @@ class Variant:
         reported: the reported keys with their values.
         reported_titles: the parts of `reported_title` by their keys.
         baseline: its name in `baselines`, if it is one.
+        is_named_by_kind: whether it is the user's built-in method, and has the name of its kind.
         warnings: sentences about settings that it has lost.
         common_key_names: the keys of its algorithm that all methods of a study with baselines have in common.
     """
@@ -45,6 +46,7 @@ class Variant:
     reported: Mapping[str, Any] = field(default_factory=dict)
     reported_titles: Mapping[str, str] = field(default_factory=dict)
     baseline: str = ""
+    is_named_by_kind: bool = False
     warnings: tuple[str, ...] = ()
     common_key_names: tuple[str, ...] = ()
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import asdict
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Unpack
 
 from fedsim.api.algorithm import DynamicsAlgorithm
 from fedsim.certify.answer import try_quick_proof
@@ -39,10 +39,11 @@ from fedsim.runtime.previews.state_memory import (
 from fedsim.runtime.run_json import guarantee_of, provenance
 from fedsim.runtime.runners import node_rates_of
 from fedsim.scenario.grid import value_as_text
+from fedsim.scenario.keywords import Sections
 from fedsim.scenario.load import Study
 from fedsim.scenario.validate import is_too_large
 from fedsim.study.loading import Source, study_of
-from fedsim.study.plan import announce, fitted_to_problem, unrecorded_question
+from fedsim.study.plan import announce, fitted_to_problem, plan_lines, unrecorded_question
 from fedsim.study.refusals import advising
 from fedsim.study.variants import map_variants, notes_at_start
 from fedsim.system.debuggers import unseen
@@ -51,16 +52,18 @@ from fedsim.topology.weights import WeightSequence
 if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
 
+ON_FIRST_TRIAL = "these belong to the first trial of the tuning, which may select other values"
+
 
 @watched_command()
 def check(
     scenario: Source = None,
     *,
-    overrides: Sequence[str] = (),
+    overrides: Sequence[str] | dict[str, Any] = (),
     short: bool = False,
     precision: float = 1e-6,
     ranks: int | None = None,
-    **sections: Any,
+    **sections: Unpack[Sections],
 ) -> list[dict[str, Any]]:
     """Validate a scenario, and return constants, expected costs and guarantees for each variant.
 
@@ -91,7 +94,7 @@ def _facts_of_variants(study: Study, precision: float, ranks: int | None) -> lis
     if study.uses_builtin_search:
         # The warnings of single runs are among the notes of their variants.
         of_runs = {warning for run in study.runs for warning in run.warnings}
-        announce(study, prints_plan=True, omitted=of_runs)
+        announce(study, prints_plan=False, omitted=of_runs)
     refuse_mixtures((run.variant or run.folder, run.privacy) for run in (*study.tuning, *study.runs))
     stored = study.baselines.get("stored", ())
     baselines = {*study.baselines.get("kinds", ()), *stored}
@@ -100,12 +103,14 @@ def _facts_of_variants(study: Study, precision: float, ranks: int | None) -> lis
         run = p.scenario
         facts = describe(p, precision, ranks, run.parent_variant in baselines)
         if run.tuned_on and run.cell and run.parent_variant not in stored:
-            note = "the values above belong to the first cell of the tuning, which may select another one"
-            facts["warnings"].append(note)
+            facts["warnings"].append(ON_FIRST_TRIAL)
         facts["warnings"] += unrecorded_question(study, p)
         return facts
 
-    return map_variants(study, facts_of, shared={})
+    variants = map_variants(study, facts_of, shared={})
+    if study.uses_builtin_search:
+        variants[0]["plan"] = [list(line) for line in plan_lines(study)]
+    return variants
 
 
 def _files_if_elsewhere(study: Study, ranks: int) -> list[dict[str, Any]]:
@@ -187,6 +192,8 @@ def _description(p: Prepared) -> dict[str, Any]:
     if topology.labels or topology.clients:
         facts["pairs"] = pairs(topology)
     facts["problem"] = {"kind": p.problem.kind, "dim": p.problem.dim, "L": setting.L, "mu": setting.mu}
+    if p.problem.intercept:
+        facts["intercept"] = p.problem.intercept
     if (records := records_of(p.problem)) and (table := summary(records.data)):
         facts["data"] = table
     facts |= provenance(p.algorithm)
@@ -261,12 +268,13 @@ def _warnings(p: Prepared) -> list[str]:
 
 def study_as_text(variants: Sequence[dict[str, Any]]) -> str:
     """Return the facts of the user's variants, or else of the first baseline. The others only add their notes."""
+    plan = [f"{label:<8} {line}" for label, line in variants[0].get("plan", ())]
     shown = [facts for facts in variants if not facts["is_baseline"]] or variants[:1]
     others = [facts for facts in variants if facts not in shown]
     # Notes that several variants share come once, below them.
-    counts = Counter(note for facts in shown for note in dict.fromkeys(facts["warnings"]))
+    counts = Counter(note for facts in shown for note in _notes(facts))
     blocks = [
-        as_text(facts | {"warnings": [note for note in facts["warnings"] if counts[note] == 1]}) for facts in shown
+        as_text(facts | {"warnings": [note for note in facts["warnings"] if counts[note] <= 1]}) for facts in shown
     ]
     shared: dict[str, list[str]] = {}
     for note, count in counts.items():
@@ -276,34 +284,46 @@ def study_as_text(variants: Sequence[dict[str, Any]]) -> str:
             shared.setdefault(heading, []).append(f"  note: {note}")
     blocks += ["\n".join([heading, *lines]) for heading, lines in shared.items()]
     if others:
-        shown_notes = {note for facts in shown for note in facts["warnings"]}
         lines = [f"baselines: {len(others)} more can run; --json has their constants"]
-        for note in dict.fromkeys(note for facts in others for note in facts["warnings"] if note not in shown_notes):
+        for note in dict.fromkeys(note for facts in others for note in _notes(facts) if note not in counts):
             lines.append(f"  note on {few(facts['variant'] for facts in others if note in facts['warnings'])}: {note}")
         blocks.append("\n".join(lines))
-    return "\n\n".join(blocks)
+    return "\n\n".join(filter(None, [*blocks, "\n".join(plan), _verdict(variants)]))
+
+
+def _notes(facts: dict[str, Any]) -> list[str]:
+    """Return the warnings that may need an action. The others are printed with the facts that they explain."""
+    return [note for note in dict.fromkeys(facts["warnings"]) if note not in (facts.get("intercept"), ON_FIRST_TRIAL)]
+
+
+def _verdict(variants: Sequence[dict[str, Any]]) -> str:
+    if any("problem" not in facts for facts in variants):
+        return "The keys of the scenario are valid. Check its data on a host that has all files."
+    if n_notes := len({note for facts in variants for note in _notes(facts)}):
+        return f"The scenario can run, but read the {'note' if n_notes == 1 else f'{n_notes} notes'} first."
+    return "The scenario is valid, and can run."
 
 
 def as_text(facts: dict[str, Any]) -> str:
     """Return the facts of one variant as lines for a terminal."""
-    name = f"variant {facts['variant']}" if facts["variant"] else "scenario"
+    heading = [f"variant {facts['variant']}:"] if facts["variant"] else []
     files = [f"  rank {rank:<5} needs {', '.join(names)}" for rank, names in enumerate(facts.get("files", ()))]
-    notes = [f"  note: {text}" for text in facts["warnings"]]
+    notes = [f"  note: {text}" for text in _notes(facts)]
     if "problem" not in facts:
-        return "\n".join([f"{name}:", *files, *notes])
+        return "\n".join([*heading, *files, *notes])
     # The provenance is the word "paper", or another source that the implementation follows, such as the authors' code.
     sources = [source for source in dict.fromkeys((facts["paper"], facts["provenance"])) if source != "paper"]
-    lines = [
-        f"{name}: {facts['algorithm']} ({'; '.join(sources)})",
-        f"  topology   {facts['topology']['name']}: {facts['topology']['summary']}",
-    ]
-    if placements := [f"{pair['client']} on node {pair['node']}" for pair in facts.get("pairs", ())]:
-        lines.append(f"  clients    {few(placements)}")
-    lines.append(f"  problem    {facts['problem']['kind']}, {_model_text(facts['problem'])}")
-    if facts["problem"]["dim"]:  # Otherwise, only a Flower app knows the models.
-        lines.append(f"  memory     {state_text(facts['memory'])}")
+    lines = [*heading, f"  graph      {facts['topology']['name']}: {facts['topology']['summary']}"]
     if "data" in facts:
         lines.append(f"  data       {_table_text(facts['data'])}")
+    if placements := [f"{pair['client']} on node {pair['node']}" for pair in facts.get("pairs", ())]:
+        lines.append(f"  clients    {few(placements, 4)}")
+    lines.append(f"  problem    {facts['problem']['kind']}, {_model_text(facts['problem'])}")
+    if "intercept" in facts:
+        lines.append(f"             {facts['intercept']}")
+    lines.append(f"  method     {facts['algorithm']} ({'; '.join(sources)})")
+    if facts["problem"]["dim"]:  # Otherwise, only a Flower app knows the models.
+        lines.append(f"  memory     {state_text(facts['memory'])}")
     if "rates" in facts:
         lines += _rate_lines(facts["rates"], facts.get("schedule"))
     if speeds := facts.get("speeds"):
@@ -314,8 +334,10 @@ def as_text(facts: dict[str, Any]) -> str:
         lines.append(f"  mixing     {_mixing_text(facts['mixing'])}")
 
     width = max((len(constant["name"]) for constant in facts["constants"]), default=0)
-    for constant in facts["constants"]:
-        lines.append(f"  {constant['name']:<{width}} = {constant['value']:<14.8g} {constant['formula']}")
+    constants = [f"{each['name']:<{width}} = {each['value']:<14.8g} {each['formula']}" for each in facts["constants"]]
+    if constants and ON_FIRST_TRIAL in facts["warnings"]:
+        constants.insert(0, f"{ON_FIRST_TRIAL}:")
+    lines += [f"  {'' if place else 'constants':<10} {text}" for place, text in enumerate(constants)]
 
     if certificate := facts.get("certified"):
         if certificate["proved"] is None:
@@ -359,7 +381,7 @@ def _rate_lines(rates: dict[str, Any], schedule: dict[str, float] | None) -> lis
     bounds_suffix = "" if rates["exact"] else " (upper bounds)"
     lines = [
         f"  rates      {rates['kind']}: {rates['communications']:.6g} communications per unit of time,"
-        f" chi1 = {rates['chi1']:.6g}, chi2 = {rates['chi2']:.6g}{bounds_suffix}{gap_suffix}",
+        f" at which chi1 = {rates['chi1']:.6g}, chi2 = {rates['chi2']:.6g}{bounds_suffix}{gap_suffix}",
     ]
     if schedule:
         expected_costs = {name: amount for name, amount in schedule.items() if name != "horizon"}

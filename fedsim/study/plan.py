@@ -314,7 +314,7 @@ def study_notes(study: Study) -> list[str]:
 def announce(study: Study, prints_plan: bool, notes: Sequence[str] = (), omitted: Collection[str] = ()) -> None:
     """Print the `notes` and the warnings of a study before its first run, except those that are `omitted`."""
     if prints_plan:
-        for label, line in plan_lines(study):
+        for label, line in plan_lines(study, is_brief=study.uses_builtin_search):
             say(label, line)
     warnings = [warning for warning in study_notes(study) if warning not in omitted]
     ANNOUNCED.clear()
@@ -333,8 +333,11 @@ def announce_notes(notes: Sequence[str]) -> None:
             say("note", note)
 
 
-def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
-    """Yield pairs (label, line) that say what a study will run. An empty label continues the previous one."""
+def plan_lines(study: Study, is_brief: bool = False) -> Iterator[tuple[str, str]]:
+    """Yield pairs (label, line) that say what a study will run. An empty label continues the previous one.
+
+    A brief plan lacks the question and the swept keys.
+    """
     n_seeds = len({run.seed for run in study.runs})
     stored = study.baselines.get("stored", ())
     axes_by_variant = {variant: axes for variant, axes in study.axes.items() if variant not in stored}
@@ -342,16 +345,18 @@ def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
         yield "plan", f"{len(study.runs)} runs, with {_counted(n_seeds, 'seed')}"
     else:
         n_cells = max(map(study.select.n_cells_tried, study.axes.values()))
-        effort = f"at most {n_cells} cells each on {_counted(len(study.tunings[0].seeds), 'seed')}"
+        effort = f"at most {n_cells} trials each on {_counted(len(study.tunings[0].seeds), 'seed')}"
         steps = [f"tune {_counted(len(axes_by_variant), 'variant')} with {effort}"] if axes_by_variant else []
         n_repeated = sum(tuning.number == 1 and tuning.variant not in stored for tuning in study.tunings)
         steps += [f"repeat this for each reported seed of {_counted(n_repeated, 'variant')}"] if n_repeated else []
         steps += [f"take the stored values of {_counted(len(stored), 'variant')}"] if stored else []
-        yield "question", str(Question.of(study.select))
+        if not is_brief:
+            yield "question", str(Question.of(study.select))
         yield "plan", f"{', '.join(steps)}, and report {_counted(n_seeds, 'other seed')}"
 
     # Each variant gets a line with its swept keys. One without such keys is only listed if the study tunes.
     swept = [(variant or study.name, axes) for variant, axes in axes_by_variant.items() if axes or study.select]
+    swept = [] if is_brief else swept
     for name, axes in swept[:MOST_LISTED_VARIANTS]:
         keys = ", ".join(f"{key.removeprefix('algorithm.')} {_axis_as_text(axis)}" for key, axis in axes.items())
         yield "", f"{name}: {keys or 'nothing to tune'}"

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from fedsim.algorithms.spaces import step_key
 from fedsim.data.readers.categories import DROP
 from fedsim.errors import InputError, printable
 from fedsim.parallel.collectives import connected
@@ -75,6 +76,12 @@ def _findings(
             provisional.pop("problem.data.missing", None)
     if remaining := {key: value for key, value in provisional.items() if key not in advised}:
         findings.insert(0, Finding("the run cannot start without further keys", remaining))
+    # The error has named the method's own key. Only `lr` can also create a section such as `optimiser`.
+    if LR in provisional and "." not in (step := step_key(type(prepared.algorithm)) or "lr"):
+        findings = [
+            Finding(cause, {f"algorithm.{step}" if key == LR else key: value for key, value in values.items()})
+            for cause, values in findings
+        ]
     # Overrides apply to all variants, whose methods need different values.
     has_one_method = not study.is_sweep and len({run.variant for run in study.runs}) == 1
     return findings if has_one_method or all(key.startswith("problem.") for key in overrides_of(findings)) else []

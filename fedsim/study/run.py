@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Unpack, cast
 
 from fedsim.api.algorithm import Algorithm
 from fedsim.api.problem import Problem, ProblemSpec
@@ -39,6 +39,7 @@ from fedsim.runtime.build import prepare
 from fedsim.runtime.inputs import changed_inputs, hashed_inputs
 from fedsim.runtime.play import Progress
 from fedsim.runtime.run_json import versions
+from fedsim.scenario.keywords import Settings
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import as_plain_data, parse_overrides
 from fedsim.scenario.selection import PER_SEED_KEY
@@ -79,7 +80,7 @@ def run(
     progress: Progress | None = None,
     requeued: bool = False,
     trust: bool = False,
-    **sections: Any,
+    **sections: Unpack[Settings],
 ) -> Result | StudyResult:
     """Run a scenario, and return its results.
 
@@ -87,10 +88,10 @@ def run(
     in which the job has started the same scenario. If that has finished, it returns the stored result.
 
     Args:
-        scenario: a scenario file, or a dictionary of sections, which may be Python objects. It can also be a folder of
-            finished runs, together with overrides. If these only change the cluster, fedsim computes the new times
-            without repeating the runs. The `folder` of a trial in `trials.jsonl` needs no overrides: it is computed
-            again, or copied if it had Python objects.
+        scenario: a scenario file, or a dictionary of sections, which may be Python objects. Omit it if you give the
+            sections as keywords. A folder of finished runs repeats them with your overrides. If these only change the
+            cluster, fedsim only computes the new times. A tuning run from `study.tuning.runs` gets a full folder of
+            its own: fedsim computes it again, or copies it if it had Python objects.
         overrides: texts such as `"algorithm.gamma=0.1"`, or a dictionary of dotted keys.
         short: whether to run the short version that the scenario defines under `short`.
         folder: folder for the results, which must not contain other results. The default is `runs/NAME`, with a number
@@ -101,7 +102,8 @@ def run(
         progress: function that is called with (run, now, horizon, last metrics) after every observation.
         requeued: whether to continue `folder` if any job has started the same scenario in it.
         trust: whether a restarted job runs custom code even if its folder was copied or belongs to another user.
-        sections: further sections, such as `schedule={"horizon": 50}`. They override those of a file.
+        sections: further sections, such as `schedule={"horizon": 50}`, `rates`, `privacy`, `baselines` or `select`.
+            They override those of a file, and None removes one. `mixing` may be a matrix.
 
     Raises:
         InputError: the input is invalid, and nothing was run.
@@ -121,7 +123,7 @@ def run(
     prepare_machine()
     transport = connected()
     named_sections = {"topology": topology, "problem": problem, "algorithm": algorithm}
-    sections |= {name: value for name, value in named_sections.items() if value is not None}
+    cast("dict[str, Any]", sections).update({name: each for name, each in named_sections.items() if each is not None})
     call = Call(scenario, [sections, overrides, short], folder, requeued, trust)
     if isinstance(scenario, str | PathLike):
         scenario = found(scenario)

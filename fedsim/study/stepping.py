@@ -7,7 +7,7 @@ from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Unpack, cast
 from weakref import WeakSet
 
 import numpy as np
@@ -20,6 +20,7 @@ from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.runtime.build import prepare
 from fedsim.runtime.observing.gauge import observations
+from fedsim.scenario.keywords import Sections
 from fedsim.study.loading import Source, study_of
 
 if TYPE_CHECKING:
@@ -56,7 +57,7 @@ def steps(
     *,
     overrides: Sequence[str] | dict[str, Any] = (),
     short: bool = False,
-    **sections: Any,
+    **sections: Unpack[Sections],
 ) -> Iterator[Step]:
     """Run a scenario in this process, and yield a `Step` after the start and at every later observation.
 

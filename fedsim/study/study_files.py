@@ -158,7 +158,7 @@ def _write_study(study: Study, root: Path, runs: Sequence[Scenario], choices: Ma
     if study.tuned:
         facts["tuned"] = dict(study.tuned)
     if study.baselines:
-        facts["baselines"] = {key: study.baselines[key] for key in ("own", "left_out", "stored")}
+        facts["baselines"] = {key: study.baselines[key] for key in ("own", "named_by_kind", "left_out", "stored")}
 
     if study.select:
         facts["select"] = as_facts(study.select, sorted(study.tunings[0].seeds), choices)

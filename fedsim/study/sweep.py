@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from itertools import chain, count
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Unpack
 
 from fedsim.components import user_code
 from fedsim.components.trust import is_distrusting
@@ -19,6 +19,7 @@ from fedsim.results.folder import RUN
 from fedsim.results.ownership import guarded, is_own, named_by_user, refuse_unsafe_folder
 from fedsim.results.result import STUDY, StudyResult, load
 from fedsim.results.trials import TABLE, offsets_in
+from fedsim.scenario.keywords import Sections
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import parse_overrides
 from fedsim.study.driver import numbered, run_study
@@ -43,7 +44,7 @@ def sweep(
     progress: Progress | None = None,
     executor: Executor | None = None,
     jobs: int | None = None,
-    **sections: Any,
+    **sections: Unpack[Sections],
 ) -> StudyResult:
     """Run all cells of a scenario's `sweep`. With `select`, then run the selected cells on the reporting seeds.
 
@@ -246,5 +247,5 @@ def cell_line(study: StudyResult, number: int) -> str:
     facts = cell_facts(study, number)
     error = f": {facts['error']}" if facts["error"] else ""
     return (
-        f"cell {number} ({facts['variant']}, seed {facts['seed']}) {facts['status']}{error}\nresults  {facts['folder']}"
+        f"cell {number} ({facts['variant']}, seed {facts['seed']}) {facts['status']}{error}\nsaved    {facts['folder']}"
     )

@@ -132,3 +132,11 @@ def _own_group(lines: list[str], controller: str) -> Path:
         if controller in controllers.split(","):
             return Path(path.lstrip("/"))
     return Path()
+
+
+def in_units(n_bytes: float) -> str:
+    """Return a text such as "80 GB"."""
+    for power, unit in ((12, "TB"), (9, "GB"), (6, "MB"), (3, "kB")):
+        if n_bytes >= 0.9995 * 10**power:
+            return f"{n_bytes / 10**power:.3g} {unit}"
+    return f"{n_bytes:.0f} bytes"

@@ -91,7 +91,7 @@ def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[st
         panel_title = reported_as["value"] if reported_as else ""
         # Each reason describes an edge of the grid, except for the fixed text that marks an unsettled search.
         edges = tuple(reason for reason in reasons if reason != UNSETTLED_CAVEAT)
-        advice = "more select.trials may find a better cell"
+        advice = "more select.trials may find better values"
         if variant in stored:
             advice = "better values than the stored ones may exist"
         elif variant in noisy and (select.get("trials") or DEFAULT_TRIALS) >= DEFAULT_TRIALS:

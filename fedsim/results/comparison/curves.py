@@ -77,7 +77,7 @@ def variants(result: Result | StudyResult) -> dict[str, list[Result]]:
 
 def outcome_summary(runs: Sequence[Result]) -> str:
     """Return the number of runs with each outcome as text, such as `3 finished, 1 diverged`."""
-    states = [run.outcome for run in runs]
+    states = ["with invalid settings" if run.outcome == "refused" else run.outcome for run in runs]
     return ", ".join(f"{states.count(state)} {state}" for state in dict.fromkeys(states))
 
 

@@ -12,6 +12,7 @@ from fedsim.errors import shell_word
 from fedsim.results.comparison.caveats import stored_baselines
 from fedsim.results.comparison.origins import origins_of
 from fedsim.results.comparison.standings import Standings, has_noise
+from fedsim.results.labels import unlabelled
 from fedsim.scenario.selection import PER_SEED_KEY
 from fedsim.scenario.tunings import MOST_FINALISTS
 
@@ -65,7 +66,7 @@ def _worth_tuning(standings: Standings) -> list[Result]:
 
 
 def _method_of(run: Result) -> str:
-    return run.facts.get("reported_as", {}).get("method", run.variant)
+    return unlabelled(run.facts.get("reported_as", {}).get("method", run.variant), run)
 
 
 def _further_runs(select: Mapping[str, Any], choice: Mapping[str, Any], n_seeds: int, is_stored: bool) -> int:

@@ -15,6 +15,7 @@ from fedsim.results.comparison.caveats import without_edge_mark
 from fedsim.results.comparison.grouping import ungrouped
 from fedsim.results.figures.figure import FORMATS, Drawing, Width, as_label, inches_of, panels, save
 from fedsim.results.frames import Frames, read_frames
+from fedsim.results.labels import Labels, labelled, unlabelled
 from fedsim.results.ownership import refuse_unsafe_folder
 from fedsim.results.result import Folder, several
 
@@ -41,6 +42,7 @@ def plot_graph(
     variants: Sequence[str] | None = None,
     out: str | Path | None = None,
     width: Width | None = None,
+    labels: Labels | None = None,
 ) -> Drawing:
     """Draw the graph for the first run of each variant. Colours show the errors of nodes, and widths the bytes so far.
 
@@ -55,11 +57,12 @@ def plot_graph(
         out: a `.png`, `.svg` or `.pdf` file, or a `.gif` file for an animation of all frames. A name without suffix
             gives each of these formats. The default is `plots/graph` in the folder of the first result.
         width: width for a paper, as in `plot`.
+        labels: other names for variants, as in `plot`.
 
     Raises:
         InputError: no run has frames, or there is no such variant.
     """
-    results = several(result)
+    results = labelled(several(result), labels)
     if out is None:
         # The folder may come from someone else, so check that it is safe to write into.
         refuse_unsafe_folder(results[0].folder)
@@ -83,7 +86,8 @@ def _recordings(results: Sequence[Any], variants: Sequence[str] | None) -> dict[
     A recording is the sequence of a run's frames. A frame is a snapshot of the nodes' errors and the edges' traffic.
     """
     first_runs = {without_edge_mark(name): runs[0] for name, runs in ungrouped("plot", results).items()}
-    requested = variants or ()
+    shown_names = {unlabelled(name, run): name for name, run in first_runs.items()}
+    requested = [name if name in first_runs else shown_names.get(name, name) for name in variants or ()]
     for name in requested:
         if name not in first_runs:
             hint = did_you_mean(name, first_runs)

@@ -10,11 +10,12 @@ import numpy as np
 from fedsim.columns import COUNTS
 from fedsim.parallel.layout import Layout
 from fedsim.runtime.observing.backlog import UNDECLARED_METHOD, reasons_to_observe_at_once
-from fedsim.runtime.previews.state_memory import StateSize, in_units
+from fedsim.runtime.previews.state_memory import StateSize
 from fedsim.runtime.shutdown import LIVE_PIECE_SECONDS
 from fedsim.runtime.unused_keys import ALL_SIMULATE_ALL
 from fedsim.runtime.user_hooks import Progress, has_user_hook
 from fedsim.scenario.combinations import needs_server
+from fedsim.system.memory import in_units
 
 if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared

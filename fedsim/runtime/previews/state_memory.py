@@ -30,7 +30,7 @@ from fedsim.errors import InputError, Unsupported
 from fedsim.parallel.machine import within_memory
 from fedsim.scenario.validate import is_too_large
 from fedsim.system.generators import seeded
-from fedsim.system.memory import memory
+from fedsim.system.memory import in_units, memory
 
 if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
@@ -285,11 +285,3 @@ def state_text(facts: dict[str, Any]) -> str:
     if not facts["is_known"]:
         return f"fedsim cannot estimate the method's state. The models alone take {in_units(facts['bytes'])}"
     return f"the method's state starts with {in_units(facts['bytes'])}, {in_units(facts['per_node'])} for each node"
-
-
-def in_units(n_bytes: float) -> str:
-    """Return a text such as "80 GB"."""
-    for power, unit in ((12, "TB"), (9, "GB"), (6, "MB"), (3, "kB")):
-        if n_bytes >= 0.9995 * 10**power:
-            return f"{n_bytes / 10**power:.3g} {unit}"
-    return f"{n_bytes:.0f} bytes"

@@ -82,7 +82,8 @@ def find_header(file: str, rows: Cells, setting: bool | None) -> Header:
 
 def header_note(file: str, rows: Cells, setting: bool | None) -> tuple[str, ...]:
     """Return a note if these rows were guessed to be a header, since a wrong guess would drop an edge."""
-    if not rows or setting is not None:
+    is_documented = len(rows) == 1 and {"source", "target"} <= {cell.lower() for cell in rows[0]}
+    if not rows or setting is not None or is_documented:
         return ()
     text = " ".join(" ".join(cells) for cells in rows)
     return (f"{file}: its first line ({text}) is read as a header. If it is an edge, set header: false",)
