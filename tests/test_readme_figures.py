@@ -42,14 +42,14 @@ def test_this_file_knows_the_scenarios_of_the_readme():
 @pytest.mark.slow
 @pytest.mark.long
 def test_the_first_examples_print_what_the_readme_shows(tmp_path):
-    """These are the lines below `ring.yaml`, and the classes in the comment of the script."""
-    (tmp_path / "ring.yaml").write_text(re.search(r"```yaml\n(.*?)```", README, re.DOTALL)[1])
-    output = printed("ring.yaml", tmp_path)
-    for line in re.search(r"\$ fedsim run ring.yaml\n(.*?)\n```", README, re.DOTALL)[1].splitlines():
-        assert line.removesuffix("...") in output
+    """These are the table of `compare.yaml`, and the comment in the script."""
+    for text, name in re.findall(r"```\w+\n(# file: (\S+)\n.*?)```", README, re.DOTALL):
+        (tmp_path / name).write_text(text)
+    output = printed("compare.yaml", tmp_path)
+    assert re.search(r"\$ fedsim run compare.yaml\n\.\.\.\n(.*?)```", README, re.DOTALL)[1] in output
     script = re.search(r"```python\n(.*?)```", README, re.DOTALL)[1]
     done = subprocess.run([sys.executable, "-c", script], cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert f"tumours: {done.stdout.splitlines()[-1]}\n" in script
+    assert f"  # {done.stdout.splitlines()[-1]}\n" in script
 
 
 @pytest.mark.slow
@@ -61,7 +61,7 @@ def test_the_sdp_saves_the_quoted_communications(tmp_path):
     assert re.search(r"^variant +communications to", output, re.MULTILINE)
     assert "not reached" not in output
     saving = 100 * (1 - first_cell(output, "grid, SDP") / first_cell(output, "grid, uniform"))
-    assert [round(saving)] == quoted(r"the SDP saves (\d+) %")
+    assert [round(saving)] == quoted(r"optimal rates need (\d+) %")
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import numpy as np
@@ -53,7 +54,8 @@ def with_unit(cost: str, amount: float) -> str:
     """Return a cost such as "1,200 gradients"."""
     if cost == "bytes":
         return f"{in_units(amount)} sent"
-    return TEXT_BY_COST.get(cost, "{} " + cost.replace("_", " ")).format(as_text(cost, amount))
+    text = TEXT_BY_COST.get(cost, "{} " + cost.replace("_", " ")).format(as_text(cost, amount))
+    return re.sub(r"\Bs\b", "", text.replace("queries", "query")) if amount == 1 else text
 
 
 def as_text(name: str, value: float) -> str:

@@ -184,7 +184,7 @@ def _refusing_lack_of_memory(p: Prepared) -> Iterator[None]:
 
 def _description(p: Prepared) -> dict[str, Any]:
     """Return the facts on a run's graph, problem, method and communication, with its warnings."""
-    from fedsim.data.table import summary
+    from fedsim.data.table import Data, name_and_size, summary
 
     topology, setting = p.topology, p.setting
     facts: dict[str, Any] = {"variant": p.scenario.variant}
@@ -196,6 +196,8 @@ def _description(p: Prepared) -> dict[str, Any]:
         facts["intercept"] = p.problem.intercept
     if (records := records_of(p.problem)) and (table := summary(records.data)):
         facts["data"] = table
+    elif records and isinstance(records.data, Data):
+        facts["data_set"] = name_and_size(records.data)
     facts |= provenance(p.algorithm)
     facts["constants"] = [asdict(constant) for constant in p.algorithm.constants(setting)]
     facts["warnings"] = _warnings(p)
@@ -316,6 +318,8 @@ def as_text(facts: dict[str, Any]) -> str:
     lines = [*heading, f"  graph      {facts['topology']['name']}: {facts['topology']['summary']}"]
     if "data" in facts:
         lines.append(f"  data       {_table_text(facts['data'])}")
+    elif data_set := facts.get("data_set"):
+        lines.append(f"  data       {data_set['name']}: {data_set['records']} records")
     if placements := [f"{pair['client']} on node {pair['node']}" for pair in facts.get("pairs", ())]:
         lines.append(f"  clients    {few(placements, 4)}")
     lines.append(f"  problem    {facts['problem']['kind']}, {_model_text(facts['problem'])}")

@@ -188,7 +188,7 @@ def test_a_failed_run_prints_its_object_and_its_folder(tmp_path):
     assert re.search(
         r"distance is \S+ at time \d+ \(\d+ gradients, \d+ communications\): the run diverges", done.stderr
     )
-    assert "results  out" in done.stderr
+    assert "saved    out" in done.stderr
 
 
 def test_the_bar_shows_what_playing_alone_took():

@@ -76,7 +76,7 @@ def test_a_pipe_gets_metrics_of_zero_and_exact_counts(tmp_path, capsys):
     lines = capsys.readouterr().out.splitlines()
     assert lines[:2] == [
         "result   loss went from 9 to 0",
-        "costs    round 1; gradients 1; bytes 123,456,789; wall_seconds 0.5",
+        "costs    1 round; 1 gradient; 123 MB sent; 0.5 s of real time",
     ]
 
 

@@ -51,7 +51,7 @@ def test_the_result_line_has_raw_errors_and_those_of_the_mean():
     train, test = train_test_split(patients(), test_size=0.3, random_state=0)
     result = fedsim.load("run")
     error, constant = (np.mean((test.cost - value) ** 2) for value in (result.predict(test), train.cost.mean()))
-    assert f"to {error:,.0f} in squared units of cost; a constant has {constant:,.0f}" in text
+    assert f"to {error:,.0f} in squared units of cost; always predicting the same value gives {constant:,.0f}" in text
     assert f"a constant has {constant:,.0f}" in str(result)
     assert result.last("test_loss") == pytest.approx(error / train.cost.max() ** 2)
 
@@ -62,7 +62,7 @@ def test_a_classifier_that_is_no_better_than_a_constant_says_so():
     save(tables)
     text = printed(scenario(held_out=0.3))
     tests = pd.concat(table.iloc[fedsim.load("run").held_out(node)] for node, table in enumerate(tables))
-    assert f"no better than a constant with {np.mean(tests.ill == 'no'):.4g}" in text
+    assert f"no better than always predicting the same class ({np.mean(tests.ill == 'no'):.4g})" in text
     private = fedsim.run(scenario(held_out=0.3) | PRIVATE)
     assert "constant" not in private.facts
     assert "schedule.horizon" not in private.advice

@@ -279,7 +279,7 @@ def test_a_search_by_final_values_warns_if_stop_makes_them_equal():
 
 def test_check_says_that_the_values_of_a_tuned_variant_are_not_final():
     """The scenario gives no step size, so the one that `check` shows is where the search starts."""
-    assert all("first cell of the tuning" in str(facts["warnings"]) for facts in check(GRAPH))
+    assert all("first trial of the tuning" in str(facts["warnings"]) for facts in check(GRAPH))
     untuned = GRAPH | {"baselines": None, "select": None, "algorithm": {"kind": "extra"}}
     assert "tuning" not in str(check(untuned)[0]["warnings"])
 

@@ -84,7 +84,7 @@ def gossip_rates(graph: nx.Graph, **keys: Any) -> GossipRates:
         >>> import fedsim, networkx as nx
         >>> graph = nx.barbell_graph(4, 0)
         >>> optimal = fedsim.gossip_rates(graph)
-        >>> max(optimal.rates, key=optimal.rates.get)  # the bridge
+        >>> max(optimal.rates, key=lambda edge: optimal.rates[edge])  # the bridge
         (3, 4)
         >>> round(2 * optimal.chi1 * optimal.chi2, 6)
         1.0

@@ -343,7 +343,7 @@ def test_the_overview_has_a_column_for_each_panel(tmp_path):
     )
     parts = live_data(answer, "")["html"]
     assert all(sentence in parts["overview"] for sentence in answer.sentences)
-    assert "Method: nids. Problem: ridge on t.csv. Graph: ring (4 nodes)." in parts["top"]
+    assert "Method: NIDS. Problem: ridge on t.csv. Graph: ring (4 nodes)." in parts["top"]
     assert "a note of a run" in parts["notes"]
 
 

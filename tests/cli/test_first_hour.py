@@ -1,0 +1,74 @@
+"""What a newcomer's first commands print, for a graph in a CSV file."""
+
+import json
+
+import pytest
+from support.launching import cli
+
+import fedsim
+
+pytestmark = pytest.mark.slow
+PROBLEM = {"kind": "logistic", "l2": 0.1, "data": {"kind": "breast_cancer", "normalise": "columns", "bias": True}}
+RUN = {
+    "topology": {"file": "links.csv"},
+    "rates": {"kind": "sdp"},
+    "problem": PROBLEM,
+    "algorithm": {"kind": "dadao"},
+    "schedule": {"horizon": 300},
+}
+
+
+@pytest.fixture
+def printed(tmp_path):
+    """Return a function that gives the lines of a command for a scenario, from both streams."""
+    (tmp_path / "links.csv").write_text("source,target\nOslo,Bern\nBern,Rome\nRome,Oslo\nRome,Riga\n")
+
+    def lines(command, scenario):
+        (tmp_path / "task.yaml").write_text(json.dumps(scenario))
+        done = cli(command, "task.yaml", cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+        return (done.stderr + done.stdout).splitlines()
+
+    return lines
+
+
+def test_a_run_prints_its_subject_result_costs_and_folder(printed):
+    """The documented header of the graph's file gets no note."""
+    subject, result, costs, saved, _ = printed("run", RUN)
+    assert subject == "DADAO with SDP rates on links: 4 nodes, 4 edges"
+    assert result.startswith("result   distance went from ")
+    assert costs.startswith("costs    300 units of simulated time; ")
+    assert "B sent" in costs
+    assert saved.startswith("saved    runs/task: plots/distance.png")
+
+
+def test_a_comparison_prints_little_besides_its_answer_and_table(printed):
+    """The searched keys and the count of trials are left to `check` and the page."""
+    select = {"to": "distance=1e-3", "cost": "communications"}
+    lines = printed("run", RUN | {"baselines": ["extra", "nids"], "select": select})
+    assert len(lines) <= 12
+    assert {"dadao", "extra", "nids"} <= {line.split()[0] for line in lines if line}
+    assert sum(line.startswith("saved") for line in lines) == 1
+
+
+def test_check_begins_with_the_task_and_ends_with_a_verdict(printed):
+    """The constants have one heading, and a note changes the verdict."""
+    lines = printed("check", RUN)
+    headings = [line[:13].strip() for line in lines if line[:13].strip()]
+    assert headings[:5] == ["graph", "data", "clients", "problem", "method"]
+    assert lines[1].endswith("569 records")
+    assert headings.count("constants") == 1
+    assert lines[-1] == "The scenario is valid, and can run."
+    lines = printed("check", RUN | {"algorithm": {"kind": "extra", "eta": 50}, "rates": None})
+    assert lines[-1].startswith("The scenario can run, but read the ")
+    assert any(line.startswith("  note: ") for line in lines)
+
+
+def test_dadao_names_the_intercept_that_l2_does_not_cover(tmp_path):
+    """It does not ask for the l2 term that the user has already given, and its advice works."""
+    scenario = RUN | {"topology": {"kind": "ring", "n": 4}, "problem": PROBLEM | {"penalise_bias": False}}
+    with pytest.raises(fedsim.InputError, match="penalise_bias: false, l2 does not cover the intercept") as raised:
+        fedsim.check(scenario)
+    assert "add l2" not in str(raised.value)
+    run = fedsim.run(scenario, overrides=raised.value.advice, folder=tmp_path / "run")
+    assert run.last("loss") < run.column("loss")[0] / 2
