@@ -52,7 +52,7 @@ def test_the_result_line_has_raw_errors_and_those_of_the_mean():
     result = fedsim.load("run")
     error, constant = (np.mean((test.cost - value) ** 2) for value in (result.predict(test), train.cost.mean()))
     assert f"to {error:,.0f} in squared units of cost; always predicting the same value gives {constant:,.0f}" in text
-    assert f"a constant has {constant:,.0f}" in str(result)
+    assert f"the same value gives {constant:,.0f}" in str(result)
     assert result.last("test_loss") == pytest.approx(error / train.cost.max() ** 2)
 
 

@@ -59,7 +59,7 @@ def test_each_panel_has_its_values_and_only_the_users_method_is_tuned(task, tmp_
 
 def test_check_takes_stored_values_as_final(task):
     """Only the user's method has the note that its tuning may select other values."""
-    noted = [facts["variant"] for facts in check(task, overrides=[MINE]) if "first cell" in str(facts["warnings"])]
+    noted = [facts["variant"] for facts in check(task, overrides=[MINE]) if "first trial" in str(facts["warnings"])]
     assert noted == ["dlm, n = 4", "dlm, n = 5"]
 
 
