@@ -255,7 +255,7 @@ class DADAO(DynamicsAlgorithm):
         """Describe each assumption of Theorem 4 that this run does not meet."""
         unmet = []
         if self.init != "theorem4":
-            unmet.append("the start is not Theorem 4's (init: theorem4)")
+            unmet.append("Theorem 4 assumes init: theorem4, and this run has another start")
         if self.batch is not None:
             unmet.append("gradients are stochastic")
         if changed_constants:

@@ -10,7 +10,7 @@ from typing import Any
 
 from fedsim.cli.job import is_rank_zero
 
-MESSAGE = "Compiling numerical code. This can take a minute, but only once."
+MESSAGE = "Compiling numerical code. This can take a minute, but only once for each part."
 SECONDS_BEFORE_MESSAGE = 0.5  # seconds of compilation after which the message is shown
 
 

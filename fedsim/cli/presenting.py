@@ -195,11 +195,12 @@ def compare(
 def report(
     folder: Annotated[Path, typer.Argument(help="The folder of a run or a study, finished or not.")],
     out: Annotated[Path | None, typer.Option(help="The file (default report.html in the folder).")] = None,
+    label: Label = None,
 ) -> None:
     """Write one interactive page that works offline: answer, curves, graph, clients, tuning and settings."""
     from fedsim.report.page import write
 
-    print(write(folder, out))
+    print(write(folder, out, label))
 
 
 def watch(

@@ -29,18 +29,19 @@ from fedsim.results.comparison.notes import notes_of, overlap_notes
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tables import spread_text, texts
 from fedsim.results.folder import PAGE, write_whole
-from fedsim.results.labels import published
+from fedsim.results.labels import Labels, labelled
 from fedsim.results.ownership import refuse_unsafe_folder
 from fedsim.results.result import Result, StudyResult, load, with_runs
 
 FILE = PAGE
 
 
-def write(folder: str | Path, out: str | Path | None = None) -> Path:
+def write(folder: str | Path, out: str | Path | None = None, labels: Labels | None = None) -> Path:
     """Write a report of the results of `fedsim run` or `fedsim sweep`. The runs need not be finished.
 
     Args:
         out: the file (default `report.html` in the folder).
+        labels: other names for variants, as in `plot`.
 
     Returns:
         The path of the report.
@@ -52,16 +53,16 @@ def write(folder: str | Path, out: str | Path | None = None) -> Path:
     if out is None:
         refuse_unsafe_folder(result.folder)
     file = Path(out) if out else result.folder / FILE
-    text = html(result)
+    text = html(result, labels)
     with writing(file):
         file.parent.mkdir(parents=True, exist_ok=True)
         write_whole(file, text)
     return file
 
 
-def html(result: Result | StudyResult) -> str:
+def html(result: Result | StudyResult, labels: Labels | None = None) -> str:
     """Return the page. It does not depend on the date or the machine, so equal folders give equal pages."""
-    study_answer = answer(published(with_runs(result)))
+    study_answer = answer(labelled([with_runs(result)], labels)[0])
     return page_of(live_data(study_answer, details_of(study_answer)))
 
 

@@ -14,6 +14,7 @@ from fedsim.data.holding import holding_of
 from fedsim.data.node_files import names_its_node
 from fedsim.errors import few
 from fedsim.topology.labelled_values import has_labels
+from fedsim.topology.labelled_weights import is_numbering
 from fedsim.topology.topology import unmatched_names
 
 if TYPE_CHECKING:
@@ -59,7 +60,10 @@ def notes_on_pairs(p: Prepared) -> list[str]:
             return [f"clients and values per node are assigned by number, in the order of the graph: {examples}"]
 
     mixing = scenario.mixing or {}
-    has_matrix = "file" in mixing or "matrix" in mixing
+    matrix = mixing.get("matrix")
+    sides = [matrix.get("rows"), matrix.get("columns")] if isinstance(matrix, Mapping) else []
+    has_names = any(labels and not is_numbering(labels) for labels in sides)  # They are matched, or refused.
+    has_matrix = "file" in mixing or ("matrix" in mixing and not has_names)
     if topology.original is None:
         needs_note = has_matrix or _sets_values_by_node(scenario, topology.n)
         return [f"values per node are assigned by number: {examples}"] if needs_note else []

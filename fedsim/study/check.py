@@ -330,7 +330,7 @@ def as_text(facts: dict[str, Any]) -> str:
         lines.append(f"  memory     {state_text(facts['memory'])}")
     if "rates" in facts:
         lines += _rate_lines(facts["rates"], facts.get("schedule"))
-    if speeds := facts.get("speeds"):
+    if (speeds := facts.get("speeds")) and {*speeds["weights"], speeds["slowdown"]} != {1}:
         low, high = speeds["weights"]
         slower = f"; flow and gossip are {speeds['slowdown']:.3g} times slower" if speeds["slowdown"] != 1 else ""
         lines.append(f"  speeds     equalised: gradients have weights from {low:.3g} to {high:.3g}{slower}")
@@ -421,7 +421,7 @@ def _guarantee_lines(bound: dict[str, Any], expected: dict[str, float] | None) -
     ]
     if bound["broken"]:
         reasons = "; ".join(bound["broken"])
-        lines.append(f"             only the rate is known, without expected costs, since {reasons}")
+        lines.append(f"             no costs are predicted, since {reasons}")
     if expected:
         precision = value_as_text(expected["precision"])
         lines.append(f"  expected   to {precision} of the start, by this bound: {_costs_as_text(expected)}")

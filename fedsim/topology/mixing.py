@@ -252,7 +252,8 @@ def _sparse(given: Sequence[Sequence[float]] | Entries, topology: Topology) -> t
     n = topology.n
     shape = set(given.shape) if isinstance(given, Entries) else {len(given), *map(len, given)}
     if shape != {n}:
-        raise InputError(f"mixing.matrix: {n} rows of {n} numbers are needed, one of each per node")
+        got = " and ".join(map(str, sorted(shape - {n})))
+        raise InputError(f"mixing.matrix: {n} rows of {n} numbers are needed for the {n} nodes, but it has {got}")
     if not isinstance(given, Entries):
         return csr_array(np.array(given, dtype=np.float64)), []
     try:

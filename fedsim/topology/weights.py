@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.errors import InputError
+from fedsim.errors import InputError, few
 from fedsim.topology.rounded_weights import EXACT, with_exact_sums
 
 if TYPE_CHECKING:
@@ -126,7 +126,8 @@ def _not_stochastic_error(matrix: Any, worst_row: int, name_of: Callable[[int], 
     asymmetry = "" if abs(matrix - matrix.T).max() <= TOLERANCE else "not symmetric, and "
     return InputError(
         f"the matrix is {asymmetry}not doubly stochastic: row {name_of(worst_row)} sums to {total:.9g}. Give weights"
-        " whose rows or columns sum to 1, with at least six decimal places"
+        " whose rows and columns sum to 1, with at least six decimal places. Methods for directed graphs need only one"
+        " of the two"
     )
 
 
@@ -188,7 +189,10 @@ def _refuse_stray_entries(where: str, matrix: Any, topology: Topology) -> None:
         raise InputError(
             f"{where}: node {receiver} has a weight for node {sender}, but there is no edge from {sender} to {receiver}"
         )
-    raise InputError(f"{where}: the matrix mixes nodes ({sender}, {receiver}), which share no edge")
+    order = f". Without labels, its rows must be in the order {few(topology.names)}. A frame or file may name them"
+    raise InputError(
+        f"{where}: the matrix mixes nodes ({sender}, {receiver}), which share no edge{order if topology.labels else ''}"
+    )
 
 
 def _first_stray_pair(matrix: Any, topology: Topology) -> tuple[int, int] | None:

@@ -94,6 +94,8 @@ def test_the_commands_accept_labels_and_a_reference_by_its_key(study):
     assert "Gradient tracking" in done.stdout
     done = cli("plot", study.folder, *label, "--out", "labelled.svg", cwd=study.folder.parent)
     assert "Ours (k=1)" in (study.folder.parent / "labelled.svg").read_text(), done.stderr
+    done = cli("report", study.folder, *label, "--out", "labelled.html", cwd=study.folder.parent)
+    assert '"Ours (k=1)' in (study.folder.parent / "labelled.html").read_text(), done.stderr
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 
 import fedsim
@@ -36,6 +37,20 @@ def test_mixing_may_be_a_matrix(tmp_path):
     *given, default = (fedsim.run(TASK, mixing=form, folder=tmp_path / str(k)).digest for k, form in enumerate(forms))
     assert len(set(given)) == 1
     assert default not in given
+
+
+def test_a_matrix_in_another_order_than_the_nodes_is_told_their_order(tmp_path):
+    """With the names as labels, the same matrix works, and needs no note."""
+    (tmp_path / "path.csv").write_text("source,target\nRome,Bern\nRome,Oslo\n")
+    task = TASK | {"topology": {"file": str(tmp_path / "path.csv")}}
+    W = np.array([[0.4, 0.3, 0.3], [0.3, 0.7, 0], [0.3, 0, 0.7]])
+    with pytest.raises(fedsim.InputError, match="must be in the order Bern, Oslo, Rome"):
+        fedsim.check(task, mixing=W)
+    with pytest.raises(fedsim.InputError, match="needed for the 3 nodes, but it has 2"):
+        fedsim.check(task, mixing=np.eye(2))
+    names = ["Rome", "Bern", "Oslo"]
+    [facts] = fedsim.check(task, mixing=pd.DataFrame(W, names, names))
+    assert not facts["warnings"]
 
 
 @pytest.mark.slow

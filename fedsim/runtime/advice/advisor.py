@@ -167,5 +167,5 @@ class Advisor:
         algorithm = self._prepared.algorithm
         if not isinstance(algorithm, DADAO) or algorithm.init != "theorem4":
             return []
-        cause = "DADAO's init: theorem4 first moves the models far away, and they have not returned"
+        cause = "with `init: theorem4`, DADAO first moves the models far away, and they have not returned"
         return [Finding(cause, methods.LOCAL_START)]

@@ -73,6 +73,8 @@ def _keys_of_method(
     values = _step_and_radii(p, L, math.sqrt(squared_norm), dim, is_regression=not data.classes)
     values = {name_of_step(p) if key == LR else key: values[key] for key in values if renews_all or key in missing}
     cause = f"scaled rows have a norm of at most {math.sqrt(squared_norm):.3g}, so L is at most {L:.3g}"
+    if name_of_step(p) in values:
+        cause += ". The step is a first guess, and a tuning may find a much better one"
     if values.get("algorithm.restart_period") == 1:
         cause += ". The noise of differences would grow, so the period 1 switches them off: this is no longer DIFF2"
     return [Finding(cause, values), *lazy_mixing(p)] if values else []
