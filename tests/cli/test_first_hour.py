@@ -6,6 +6,7 @@ import pytest
 from support.launching import cli
 
 import fedsim
+from fedsim.cli import compilation
 
 pytestmark = pytest.mark.slow
 PROBLEM = {"kind": "logistic", "l2": 0.1, "data": {"kind": "breast_cancer", "normalise": "columns", "bias": True}}
@@ -27,7 +28,7 @@ def printed(tmp_path):
         (tmp_path / "task.yaml").write_text(json.dumps(scenario))
         done = cli(command, "task.yaml", cwd=tmp_path)
         assert done.returncode == 0, done.stderr
-        return (done.stderr + done.stdout).splitlines()
+        return [line for line in (done.stderr + done.stdout).splitlines() if line != compilation.MESSAGE]
 
     return lines
 
@@ -51,7 +52,7 @@ def test_a_comparison_prints_little_besides_its_answer_and_table(printed):
     assert sum(line.startswith("saved") for line in lines) == 1
 
 
-def test_check_begins_with_the_task_and_ends_with_a_verdict(printed):
+def test_check_begins_with_the_task_and_ends_with_a_verdict(printed, tmp_path):
     """The constants have one heading, and a note changes the verdict."""
     lines = printed("check", RUN)
     headings = [line[:13].strip() for line in lines if line[:13].strip()]
@@ -59,8 +60,9 @@ def test_check_begins_with_the_task_and_ends_with_a_verdict(printed):
     assert lines[1].endswith("569 records")
     assert headings.count("constants") == 1
     assert lines[-1] == "The scenario is valid, and can run."
-    lines = printed("check", RUN | {"algorithm": {"kind": "extra", "eta": 50}, "rates": None})
-    assert lines[-1].startswith("The scenario can run, but read the ")
+    (tmp_path / "links.csv").write_text("source,target\nOslo,Bern\nBern,Rome\nRome,Rome\n")
+    lines = printed("check", RUN)
+    assert lines[-1] == "The scenario can run, but read the note first."
     assert any(line.startswith("  note: ") for line in lines)
 
 
