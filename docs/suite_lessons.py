@@ -60,7 +60,7 @@ LESSONS = {
         The rivals are exact methods that accept failing links. DProxSGT stands for gradient tracking, which it equals
         here. OPAPC, NIDS and LED need fixed graphs, so they are missing, although they may be faster without losses.""",
     "bias-or-loss": """**The bias ties with a tuned auxiliary loss.** Their best values of MaxVio on held-out text are 0.16
-        and 0.22, with overlapping quartiles and the same loss. The bias needs the right rate: it lags behind at the
+        and 0.23, with quartiles that touch, and the same loss. The bias needs the right rate: it lags behind at the
         paper's 0.001, and is worse again from 0.016 on. The auxiliary loss balances well for all weights from 0.016 on,
         and does no visible harm.
 
@@ -139,7 +139,7 @@ LESSONS = {
         The seconds leave out the time in which FZooS fits its Gaussian processes. It has 1,000 features instead of
         10,000, which makes the task affordable.""",
     "quadratic": """Acceleration and local steps both save more than half of the communications of NIDS, and OPAPC needs
-        by far the fewest gradients. Its curve oscillates, and may leave the target again. LT-ADMM ties with the
+        by far the fewest gradients. Its curve oscillates, and may leave the target again. LT-ADMM is close to the
         leaders, but needs six times the gradients of LED. On this small ring, the step size limits
         many methods more than the graph does, so they tie near 1,630. DADAO never waits for a slow node, which only
         counts in [`stragglers`](stragglers.md).""",
