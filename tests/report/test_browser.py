@@ -110,7 +110,7 @@ def test_menus_table_and_slider_show_the_recorded_numbers(browser, study):
 def test_the_users_method_stands_out_among_baselines(browser, study, tmp_path):
     """Only its curve has stars, in the page and in the figure. A study without baselines has none."""
     ranked = RING | {"name": "ranked", "baselines": ["nids"], "select": {"metric": "distance", "trials": 2}}
-    for result, expected in (fedsim.run(ranked, folder=tmp_path), {"decentralized_sgd"}), (study, set()):
+    for result, expected in (fedsim.run(ranked, folder=tmp_path), {"D-SGD"}), (study, set()):
         with opened(browser, write(result).resolve().as_uri()) as page:
             points = page.evaluate(DRAWN)["curves"]
         stars = [tip for tip, marker in zip(points["tip"], points["marker"], strict=True) if marker == "star"]

@@ -403,8 +403,8 @@ def test_a_baseline_at_its_neutral_values_is_no_rival(tmp_path):
     (legend,) = fedsim.plot(best_of(study), out=tmp_path / "figure.png").figure.legends
     assert [text.get_text() for text in (legend.get_title(), *legend.texts)] == [
         "2 of 3 variants",
-        "fedavg",
-        "scaffold",
+        "FedAvg",
+        "SCAFFOLD",
     ]
 
 

@@ -45,14 +45,14 @@ def test_each_panel_has_its_values_and_only_the_users_method_is_tuned(task, tmp_
     assert [name for name in choices if choices[name]["cells"] > 1] == ["dlm, n = 4", "dlm, n = 5"]
     assert [name for name in steps if choices[name]["edges"]] == ["nids, n = 5"]
     printed = capsys.readouterr().err
-    assert "dlm, n = 5: eta around" in printed
+    assert "tune 2 variants" in printed
     assert not any(word in printed for word in ("nids", ON_TREE, "warning"))
     for across in (None, "topology.n"):
         (legend,) = fedsim.plot(study, across=across).figure.legends
         markers = {
             text.get_text(): line.get_marker() for text, line in zip(legend.texts, legend.legend_handles, strict=True)
         }
-        assert [name for name in markers if markers[name] == "*"] == ["dlm"]
+        assert [name for name in markers if markers[name] == "*"] == ["DLM"]
     resumed = fedsim.resume(tmp_path)
     assert (resumed.digest, resumed.facts.get("notes")) == (study.digest, None)
 

@@ -441,7 +441,7 @@ def test_a_pick_that_reports_one_run_prints_it(tmp_path):
     file.write_text(yaml.safe_dump(BASE | {"sweep": {"algorithm.eta": [0.1, 0.2]}, "select": TUNED["select"]}))
     done = CliRunner().invoke(app, ["sweep", str(file), "--folder", str(tmp_path / "out"), "--no-plot"])
     assert done.exit_code == 0, done.exception
-    assert "round 12;" in done.stdout
+    assert "12 rounds;" in done.stdout
 
 
 def test_runs_of_another_command_are_left_to_it_and_waited_for(tmp_path):
