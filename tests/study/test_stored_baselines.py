@@ -52,7 +52,7 @@ def test_each_panel_has_its_values_and_only_the_users_method_is_tuned(task, tmp_
         markers = {
             text.get_text(): line.get_marker() for text, line in zip(legend.texts, legend.legend_handles, strict=True)
         }
-        assert [name for name in markers if markers[name] == "*"] == ["DLM"]
+        assert [name for name in markers if markers[name] == "*"] == ["dlm"]
     resumed = fedsim.resume(tmp_path)
     assert (resumed.digest, resumed.facts.get("notes")) == (study.digest, None)
 
