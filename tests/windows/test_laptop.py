@@ -49,17 +49,23 @@ def brake(models, round):
         time.sleep(2)
     return 0.0
 """
+RING = """
+topology: {kind: ring, n: 16}
+problem: {kind: logistic, l2: 0.01, data: {kind: breast_cancer, normalise: columns, bias: true, held_out: 0.2}}
+algorithm: {kind: dproxsgt, eta: 0.05, batch: {size: 8}}
+schedule: {horizon: 200}
+"""
 FOLDER = "R&D (2)"
 
 
 @pytest.fixture(autouse=True)
 def _laptop(tmp_path, monkeypatch):
-    """The machine has two cores, and the README's scenario has CRLF, in a folder with a space and an umlaut."""
+    """The machine has two cores, and the scenario has CRLF, in a folder with a space and an umlaut."""
     folder = tmp_path / "Jörg's work"
     folder.mkdir()
     monkeypatch.chdir(folder)
     monkeypatch.setenv("FEDSIM_CORES", "2")
-    Path("ring.yaml").write_text(block("yaml"))
+    Path("ring.yaml").write_text(RING)
     Path("with_workers.py").write_text(WITH_WORKERS)
 
 
@@ -94,12 +100,13 @@ def busy(n_processes, *command):
 
 def test_the_examples_of_the_readme_print_its_numbers():
     """The scenario and the Python script give the results that the README shows."""
-    command, *results = re.search(r"^\$ (.*?)^```", README, re.M | re.S)[1].splitlines()
-    output = cmd(command)
-    for line in results:
-        assert line.removesuffix(" ...") in output
+    for text, name in re.findall(r"```\w+\n(# file: (\S+)\n.*?)```", README, re.S):
+        Path(name).write_text(text)
+    command, _, table = re.search(r"^\$ (.*?)^```", README, re.M | re.S)[1].partition("\n...\n")
+    assert table.startswith("variant")
+    assert table in cmd(command)
     Path("example.py").write_text(block("python"))
-    assert block("python").rpartition(": ")[2] in cmd("python example.py")
+    assert re.search(r"^print.*  # (.*)", block("python"), re.M)[1] in cmd("python example.py")
 
 
 def test_the_quickstart_ends_with_two_workers():
