@@ -138,7 +138,9 @@ def _view(result: Any, labels: Mapping[str, str]) -> Any:
     if isinstance(result, Subset):
         runs = tuple(_view(run, labels) for run in result.chosen)
         return Subset(result.folder, runs, _view(result.whole, labels), result.tuning and _view(result.tuning, labels))
-    return (_Run if isinstance(result, Result) else _Study)(result.folder, result, labels)
+    if isinstance(result, Result):
+        return _Run(result.folder, result, labels)
+    return _Study(result.folder, result, labels)
 
 
 @dataclass(frozen=True)

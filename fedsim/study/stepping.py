@@ -79,8 +79,8 @@ def steps(
     for name in ("folder", "progress"):
         if sections.pop(name, None) is not None:
             raise InputError(f"steps: got {name}, but it writes nothing, and your loop sees every step. Remove {name}")
-    sections = {name: value for name, value in sections.items() if value is not None}
-    study = study_of(scenario, sections, overrides, short)
+    given = {name: value for name, value in sections.items() if value is not None}
+    study = study_of(scenario, given, overrides, short)
     _check_single_run(study)
     prepared = prepare(study.runs[0])
     # In a Flower app, the user's code holds the models, so fedsim has no state to yield.

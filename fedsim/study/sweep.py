@@ -117,7 +117,7 @@ def _stored_sweep(root: Path) -> Study:
 
 def _load_as_sweep(
     scenario: str | PathLike[str] | Mapping[str, Any] | None,
-    sections: dict[str, Any],
+    sections: Mapping[str, Any],
     overrides: Sequence[str] | dict[str, Any],
     short: bool,
 ) -> Study:
