@@ -91,6 +91,12 @@ def escape_types(app, what, name, thing, options, lines):
     lines[:] = [re.sub(r"(?<=np\.bool)_(?=\W|$)", r"\\_", line) if ":type" in line else line for line in lines]
 
 
+def keep_formulas(app, what, name, thing, options, lines):
+    """Show the indented formulas of a method as they are written, as its page and the terminal do."""
+    if name.startswith("fedsim.algorithms."):
+        lines[:] = re.sub(r"^(\S.*\n\n)(?= )", r"\1::\n\n", "\n".join(lines), flags=re.MULTILINE).split("\n")
+
+
 def write_redirects(app, error):
     """Write a page at each old address that sends the browser to the new one."""
     for old, new in REDIRECTS.items() if error is None else ():
@@ -102,5 +108,6 @@ def setup(app):
     """Register what changes pages on their way into the site."""
     app.connect("source-read", complete_navigation)
     app.connect("include-read", link_from_docs)
+    app.connect("autodoc-process-docstring", keep_formulas, priority=100)  # before napoleon
     app.connect("autodoc-process-docstring", escape_types, priority=900)  # after napoleon
     app.connect("build-finished", write_redirects)
