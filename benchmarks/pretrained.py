@@ -38,7 +38,8 @@ FRAMES = (
 )
 STEPS = 0.1, 0.3, 1.0, 3.0
 BATCH = {"size": 8}
-# A round reads all records, but the method needs as many steps as the others. A larger `clip_diff` amplifies the noise.
+# DIFF2 needs about as many rounds as the other methods, although each of its rounds uses all records.
+# With a larger `clip_diff`, the noise grows from round to round.
 DIFF2 = {
     "algorithm": {"kind": "diff2_gossip", "clip_grad": 1, "clip_diff": 0.1, "restart_period": 2},
     "schedule": {"horizon": 40},

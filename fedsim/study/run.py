@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Unpack, cast
+from typing import TYPE_CHECKING, Any, Unpack
 
 from fedsim.api.algorithm import Algorithm
 from fedsim.api.problem import Problem, ProblemSpec
@@ -123,8 +123,8 @@ def run(
     prepare_machine()
     transport = connected()
     named_sections = {"topology": topology, "problem": problem, "algorithm": algorithm}
-    cast("dict[str, Any]", sections).update({name: each for name, each in named_sections.items() if each is not None})
-    call = Call(scenario, [sections, overrides, short], folder, requeued, trust)
+    given = {**sections, **{name: value for name, value in named_sections.items() if value is not None}}
+    call = Call(scenario, [given, overrides, short], folder, requeued, trust)
     if isinstance(scenario, str | PathLike):
         scenario = found(scenario)
     is_trial = isinstance(scenario, Path) and RunFolder(scenario).is_in_table
@@ -132,15 +132,15 @@ def run(
     with ExitStack() as stack:
         # Load the study. From a folder of results, it may take over the `earlier` runs.
         if isinstance(scenario, Path) and (is_trial or scenario.is_dir()):
-            changes = {**sections, **parse_overrides(overrides)}
+            changes = {**given, **parse_overrides(overrides)}
             stack.enter_context(_restricting_custom_code(scenario, changes))
             if is_trial and not (changes or short):
                 return _recompute(Result(scenario), folder, call, progress)
             study, earlier = _changed_study(scenario, changes, short)
         else:
-            stack.enter_context(advising(scenario, sections, overrides, short))
+            stack.enter_context(advising(scenario, given, overrides, short))
             try:
-                study, earlier = study_of(scenario, sections, overrides, short), {}
+                study, earlier = study_of(scenario, given, overrides, short), {}
             except InputError:
                 if restart := call.earlier(None):
                     return resume(restart.folder, progress)

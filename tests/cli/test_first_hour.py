@@ -1,4 +1,4 @@
-"""What a newcomer's first commands print, for a graph in a CSV file."""
+"""Tests of the output of `fedsim run` and `fedsim check` for a graph in a CSV file."""
 
 import json
 
