@@ -15,7 +15,7 @@ from fedsim.results.comparison.curves import is_maximised
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tuning import score_of, shown_value
 from fedsim.results.result import TUNING, Result
-from fedsim.study.lean_trials import CurveAdvice
+from fedsim.study.searches.lean_trials import CurveAdvice
 
 if TYPE_CHECKING:
     from fedsim.runtime.play import Progress

@@ -14,7 +14,7 @@ import pytest
 import fedsim
 from fedsim.study import task
 from fedsim.study.plan import ON_SMALLER_STEPS
-from fedsim.study.search_task import REPORT
+from fedsim.study.searches.in_worker import REPORT
 from fedsim.study.shipment import Shipment
 
 TASK = {

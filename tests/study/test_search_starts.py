@@ -10,7 +10,7 @@ from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.report.page import html
 from fedsim.scenario.load import load_study
 from fedsim.study.plan import fitted_to_problem
-from fedsim.study.surrogate_search import next_cell
+from fedsim.study.searches.surrogate_search import next_cell
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ import fedsim
 from fedsim.errors import Stopped
 from fedsim.runtime.play import play
 from fedsim.scenario import load
-from fedsim.study import open_search, search_task
+from fedsim.study.searches import in_worker, open_search
 
 pytestmark = pytest.mark.slow
 
@@ -131,7 +131,7 @@ def test_a_run_that_kills_every_task_ends_the_study_with_its_reason(tmp_path, st
 
 def test_long_cells_keep_their_seeds_in_separate_tasks(alone, tmp_path, monkeypatch):
     """Both searches return, and each of their cells then has two tasks."""
-    monkeypatch.setattr(search_task, "LONG_CELL_SECONDS", 1e-4)
+    monkeypatch.setattr(in_worker, "LONG_CELL_SECONDS", 1e-4)
     queue = Queue()
     assert outcome(fedsim.sweep(STUDY, folder=tmp_path, executor=queue)) == outcome(alone)
     assert queue.waits[:3] == [2, 2, 4]
@@ -162,7 +162,7 @@ def test_the_second_seed_is_submitted_while_the_first_one_is_active(tmp_path, mo
         return play(*arguments, **options)
 
     monkeypatch.setattr("fedsim.study.single_run.play", long)
-    monkeypatch.setattr(search_task, "LONG_CELL_SECONDS", 0.05)
+    monkeypatch.setattr(in_worker, "LONG_CELL_SECONDS", 0.05)
     study = fedsim.sweep(SINGLE, overrides=["select.trials=1"], folder=tmp_path, executor=executor)
     assert (waits, study.status) == ([True] * 3, "finished")
 
@@ -181,7 +181,7 @@ def test_a_task_starts_no_further_run_after_its_command_has_stopped(tmp_path, mo
             raise Stopped
 
     monkeypatch.setattr("fedsim.study.single_run.play", slow)
-    monkeypatch.setattr("fedsim.study.handover._SearchWork._report_trials", stop)
+    monkeypatch.setattr("fedsim.study.searches.handover._SearchWork._report_trials", stop)
     with pytest.raises(Stopped):
         fedsim.sweep(SINGLE, folder=tmp_path, executor=executor)
     has_stopped.set()
@@ -217,7 +217,7 @@ def test_a_repeated_study_loads_no_cell_and_proposes_none(alone, tmp_path, start
     with mock.patch.object(load, "variants_of", wraps=load.variants_of) as read:
         assert (n_proposals(), queue.waits) == (0, [])
     assert read.call_count == 4  # Variants and template are read before and after the survey of the problem.
-    next(tmp_path.glob("study/tuning/searches/*")).write_text("{")
+    next(tmp_path.glob("study/searches/searches/*")).write_text("{")
     assert (n_proposals() > 0, started) == (True, [])
     assert n_proposals(seeds=2) == 0
     assert n_proposals(select=STUDY["select"] | {"trials": 2}) > 0
@@ -302,5 +302,5 @@ def test_a_study_with_custom_code_repeats_removed_trials(tmp_path, monkeypatch):
     Path("shift_of_start.py").write_text("SHIFT = 1\n")
     task = SINGLE | {"baselines": [], "algorithm": {"kind": "mine.py:Mine"}, "select": {"metric": "loss", "trials": 2}}
     first = outcome(fedsim.sweep(task, folder="study"))
-    Path("study/tuning/trials.jsonl").unlink()
+    Path("study/searches/trials.jsonl").unlink()
     assert outcome(fedsim.sweep(task, folder="study")) == first

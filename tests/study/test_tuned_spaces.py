@@ -9,8 +9,8 @@ import pytest
 import fedsim
 from fedsim.algorithms.fzoos import FZooS
 from fedsim.scenario.load import load_study
-from fedsim.study.confirmation import finalists
 from fedsim.study.plan import fitted_to_problem, study_notes
+from fedsim.study.searches.confirmation import finalists
 
 PROBLEM = {"kind": "quadratic", "dim": 3, "condition": 10}
 TO_TARGET = {"to": "distance=1e-4", "cost": "communications"}

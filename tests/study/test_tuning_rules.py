@@ -9,7 +9,7 @@ import scipy.optimize
 from fedsim.results.comparison.origins import Tuned
 from fedsim.results.comparison.standings import _Field
 from fedsim.scenario.tunings import tunings_of
-from fedsim.study import capped_trials, surrogate_search
+from fedsim.study.searches import capped_trials, surrogate_search
 
 
 def test_tunings_use_no_reported_seed():

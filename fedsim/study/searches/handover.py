@@ -1,4 +1,4 @@
-"""Hands the open searches of a study to an executor, and follows them. The worker's side is in `search_task.py`."""
+"""Hands the open searches of a study to an executor, and follows them. The worker's side is in `in_worker.py`."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from fedsim.study.executors import Work, is_settled_and_unlocked
 from fedsim.study.pending import allow_further_attempt, is_settled
 from fedsim.study.plan import say
 from fedsim.study.retime import group_ignoring_cluster
-from fedsim.study.search_task import RETURNED, Assignment, Report, SharedStudy, missing_runs
-from fedsim.study.searches import Search, Searches, in_lockstep
+from fedsim.study.searches.in_worker import RETURNED, Assignment, Report, SharedStudy, missing_runs
+from fedsim.study.searches.scheduler import Search, Searches, in_lockstep
 from fedsim.system.locks import holding
 
 if TYPE_CHECKING:

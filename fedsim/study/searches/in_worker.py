@@ -22,14 +22,14 @@ from fedsim.results.result import TUNING
 from fedsim.scenario.load import Study, load_study
 from fedsim.study.pending import PAUSE_SECONDS, State, allow_further_attempt, is_settled
 from fedsim.study.retime import without_retimed
-from fedsim.study.searches import Search, in_lockstep
+from fedsim.study.searches.scheduler import Search, in_lockstep
 from fedsim.study.study_files import add_trials
 from fedsim.system.locks import holding
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
     from fedsim.scenario.tunings import Tuning
-    from fedsim.study.open_search import Batch
+    from fedsim.study.searches.open_search import Batch
 
 LONG_CELL_SECONDS = 60.0  # From then on, the seeds of a cell are worth separate tasks.
 REPORT = "report.json"

@@ -6,7 +6,7 @@ import pytest
 
 from fedsim import Around, InputError
 from fedsim.scenario.grid import Range
-from fedsim.study.surrogate_search import LINE_TRIALS, next_cell
+from fedsim.study.searches.surrogate_search import LINE_TRIALS, next_cell
 
 
 def searched(axes, score, trials=64):
