@@ -71,7 +71,7 @@ def _forked_workers():
     """The workers of sweeps are forks that have their libraries already. `search/test_methods.py` starts a real one."""
     from support.forked import interpreter, restore_environment
 
-    from fedsim.study import worker_pool
+    from fedsim.study.execution import worker_pool
 
     start = worker_pool._worker
 
@@ -90,7 +90,7 @@ def _forked_workers():
 @pytest.fixture(scope="session", autouse=True)
 def _workers_on_request():
     """A test that asks for several cores gets workers at once, although its runs are short."""
-    from fedsim.study import short_runs
+    from fedsim.study.execution import short_runs
 
     with mock.patch.object(short_runs, "may_fork", side_effect=lambda: short_runs.free_cores() > 1):
         yield

@@ -27,9 +27,9 @@ from fedsim.parallel.signals import handled_by, signal_self
 from fedsim.problems.black_boxes.evaluation import Command
 from fedsim.report import reproduce
 from fedsim.results.comparison.tables import written
-from fedsim.study import worker_pool
+from fedsim.study.execution import worker_pool
+from fedsim.study.execution.forks import Fork
 from fedsim.study.folder import refuse_unwritable
-from fedsim.study.forks import Fork
 from fedsim.study.run import resume, run
 from fedsim.tools import doctor
 

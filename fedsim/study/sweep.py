@@ -22,8 +22,8 @@ from fedsim.results.trials import TABLE, offsets_in
 from fedsim.scenario.keywords import Sections
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import parse_overrides
-from fedsim.study.driver import numbered, run_study
-from fedsim.study.executors import Executor, Workers
+from fedsim.study.execution.driver import numbered, run_study
+from fedsim.study.execution.executors import Executor, Workers
 from fedsim.study.folder import attach_folder_to_errors, refuse_unwritable
 from fedsim.study.rank_agreement import on_root, refuse_disagreement
 from fedsim.study.restarts import Call, remove_own_markers

@@ -319,7 +319,7 @@ def test_runs_that_did_not_finish_are_named(steps, tmp_path):
 def test_study_that_has_not_begun_has_a_page(tmp_path):
     """Runs that wait, without constants or metrics, give a page that says so."""
     from fedsim.scenario.load import load_study
-    from fedsim.study.pending import write_pending_run
+    from fedsim.study.execution.pending import write_pending_run
 
     study = load_study(RING)
     for run in study.runs:
@@ -337,7 +337,7 @@ def test_commands_that_promise_equal_digests_leave_out_live_runs(tmp_path, n_liv
     """Many runs are repeated by a loop over their folders, unless it would include a live run."""
     from fedsim.report.reproduce import instructions
     from fedsim.scenario.load import load_study
-    from fedsim.study.pending import write_pending_run
+    from fedsim.study.execution.pending import write_pending_run
 
     scenario = {"topology": {"kind": "ring", "n": 4}, "problem": {"kind": "quadratic"}, "algorithm": {"kind": "dadao"}}
     variants = {f"simulated{k}": {"schedule": {"horizon": k + 1}} for k in range(13)}

@@ -15,7 +15,7 @@ import fedsim
 from fedsim.errors import InputError, RunError
 from fedsim.results.folder import RunFolder
 from fedsim.scenario.load import load_study
-from fedsim.study.pending import read_pending_run, write_pending_run
+from fedsim.study.execution.pending import read_pending_run, write_pending_run
 
 METHOD = """
 import importlib

@@ -9,7 +9,7 @@ from support.formats import folders_with, unpack
 import fedsim
 from fedsim.results.versions import version_of
 from fedsim.runtime.play import play
-from fedsim.study import driver
+from fedsim.study.execution import driver
 
 STORED = [*map(str, folders_with("*/*/study.json"))]
 

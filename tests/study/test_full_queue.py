@@ -7,7 +7,7 @@ import pytest
 
 import fedsim
 from fedsim.cli.job import results_folder_hint, summary_on_error
-from fedsim.study import executors
+from fedsim.study.execution import executors
 
 pytestmark = pytest.mark.slow
 

@@ -15,8 +15,8 @@ from fedsim.engine.rounds.run import Rounds
 from fedsim.errors import RunError
 from fedsim.parallel import machine
 from fedsim.results.folder import RunFolder
-from fedsim.study import worker_pool
-from fedsim.study.pending import simulate_folder
+from fedsim.study.execution import worker_pool
+from fedsim.study.execution.pending import simulate_folder
 
 BASE = {
     "topology": {"kind": "ring", "n": 4},
@@ -66,7 +66,7 @@ def in_this_process(monkeypatch, tmp_path):
             ended(folder)
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("fedsim.study.driver.play_all", play)
+    monkeypatch.setattr("fedsim.study.execution.driver.play_all", play)
 
 
 def failing(patch, owner, name, is_due, fault):

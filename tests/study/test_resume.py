@@ -15,7 +15,7 @@ import fedsim
 from fedsim.errors import Diverged, InputError
 from fedsim.results.recorder import Recorder
 from fedsim.scenario.load import load_study
-from fedsim.study.pending import write_pending_run
+from fedsim.study.execution.pending import write_pending_run
 
 
 @pytest.mark.slow

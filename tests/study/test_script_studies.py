@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.study import task
+from fedsim.study.execution import task
+from fedsim.study.execution.shipment import Shipment
 from fedsim.study.plan import ON_SMALLER_STEPS
 from fedsim.study.searches.in_worker import REPORT
-from fedsim.study.shipment import Shipment
 
 TASK = {
     "topology": {"kind": "ring", "n": 4},

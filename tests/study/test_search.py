@@ -42,8 +42,8 @@ asyncio.run(serve())
 @pytest.fixture(scope="module", autouse=True)
 def in_this_process():
     """New workers for every step of a search take seconds. With `FEDSIM_CORES=2`, the tests start them."""
-    from fedsim.study.pending import simulate_folder
-    from fedsim.study.worker_pool import free_cores, play_all
+    from fedsim.study.execution.pending import simulate_folder
+    from fedsim.study.execution.worker_pool import free_cores, play_all
 
     def play(folders, ended, until, families):
         if free_cores() > 1:
@@ -53,7 +53,7 @@ def in_this_process():
             ended(folder)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("fedsim.study.driver.play_all", play)
+        patch.setattr("fedsim.study.execution.driver.play_all", play)
         yield
 
 
@@ -204,8 +204,8 @@ def test_dask_gives_the_same_search_although_a_worker_is_killed(searched, tmp_pa
 
 
 IN_ONE_PROCESS = """
-import json, sys, fedsim, fedsim.study.driver as driver
-from fedsim.study.pending import simulate_folder
+import json, sys, fedsim, fedsim.study.execution.driver as driver
+from fedsim.study.execution.pending import simulate_folder
 driver.play_all = lambda folders, ended, until, _: [simulate_folder(folder, until=until) for folder in folders]
 fedsim.sweep(json.loads(sys.argv[1]), folder=sys.argv[2])
 """

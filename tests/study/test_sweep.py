@@ -19,10 +19,10 @@ from fedsim.cli.main import app
 from fedsim.errors import InputError, RunError
 from fedsim.report.page import html
 from fedsim.scenario.load import load_study
-from fedsim.study.driver import simulate
-from fedsim.study.pending import simulate_folder, write_pending_run
+from fedsim.study.execution.driver import simulate
+from fedsim.study.execution.pending import simulate_folder, write_pending_run
+from fedsim.study.execution.worker_pool import free_cores, play_all
 from fedsim.study.sweep import counts, numbered
-from fedsim.study.worker_pool import free_cores, play_all
 from fedsim.system.locks import LOCK
 
 BASE = {
@@ -55,7 +55,7 @@ def one_worker():
             ended(folder)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("fedsim.study.driver.play_all", play)
+        patch.setattr("fedsim.study.execution.driver.play_all", play)
         yield
 
 

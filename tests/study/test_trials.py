@@ -18,8 +18,9 @@ from fedsim.results.folder import RunFolder
 from fedsim.results.ownership import is_own
 from fedsim.results.trials import append, row_of
 from fedsim.runtime.user_hooks import hooks
-from fedsim.study import driver, study_files
-from fedsim.study.pending import simulate_folder
+from fedsim.study import study_files
+from fedsim.study.execution import driver
+from fedsim.study.execution.pending import simulate_folder
 from fedsim.study.timeline import timeline
 
 pytestmark = pytest.mark.slow
@@ -191,7 +192,8 @@ def test_some_trials_keep_their_folders(reason, tmp_path, monkeypatch):
 KILLED = """
 import itertools, json, os, sys, fedsim
 from fedsim.results import trials
-from fedsim.study import driver, pending
+from fedsim.study.execution import driver
+from fedsim.study.execution import pending
 
 driver.play_all = lambda folders, *_, **__: [pending.simulate_folder(folder) for folder in folders]
 scenario, folder, moment, n_appends = sys.argv[1:]

@@ -14,7 +14,7 @@ from support.written_results import conclusion
 import fedsim
 from fedsim.errors import Diverged, InputError
 from fedsim.scenario.load import load_study
-from fedsim.study.pending import read_pending_run, write_pending_run
+from fedsim.study.execution.pending import read_pending_run, write_pending_run
 
 
 def test_a_study_with_data_seeds_of_its_runs_draws_a_graph_for_each(tmp_path):
@@ -68,11 +68,11 @@ def test_live_objects_run_without_a_file(tmp_path):
 @pytest.mark.long
 def test_a_long_study_runs_side_by_side_to_the_same_digest(tmp_path, monkeypatch):
     """Runs in separate processes have the same digests as runs one after another. A failed run is named."""
-    import fedsim.study.worker_pool
+    import fedsim.study.execution.worker_pool
 
     study = EVENTS | {"seeds": 3}
     alone = fedsim.run(study, folder=tmp_path / "alone")
-    monkeypatch.setattr(fedsim.study.worker_pool, "LONG_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr(fedsim.study.execution.worker_pool, "LONG_WAIT_SECONDS", 0.0)
     monkeypatch.setenv("FEDSIM_CORES", "2")
     together = fedsim.run(study, folder=tmp_path / "together")
     assert (together.status, together.digest) == ("finished", alone.digest)

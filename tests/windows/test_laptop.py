@@ -23,7 +23,8 @@ CAPTURED = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "encoding": 
 WITH_WORKERS = """
 import sys
 from fedsim.__main__ import main
-from fedsim.study import short_runs, worker_pool
+from fedsim.study.execution import short_runs
+from fedsim.study.execution import worker_pool
 
 worker_pool.LONG_WAIT_SECONDS = 0
 short_runs.may_fork = lambda: True  # A sweep then leaves all runs to workers.

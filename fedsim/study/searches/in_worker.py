@@ -20,7 +20,7 @@ from fedsim.parallel.machine import COMPILATION
 from fedsim.results.folder import read_facts, write_facts
 from fedsim.results.result import TUNING
 from fedsim.scenario.load import Study, load_study
-from fedsim.study.pending import PAUSE_SECONDS, State, allow_further_attempt, is_settled
+from fedsim.study.execution.pending import PAUSE_SECONDS, State, allow_further_attempt, is_settled
 from fedsim.study.retime import without_retimed
 from fedsim.study.searches.scheduler import Search, in_lockstep
 from fedsim.study.study_files import add_trials

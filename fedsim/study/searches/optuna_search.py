@@ -25,7 +25,7 @@ from fedsim.results.folder import read_facts, to_json, write_facts
 from fedsim.results.result import Result
 from fedsim.scenario.grid import Axes, Axis, Cell, Range
 from fedsim.scenario.load import Study
-from fedsim.study.pending import Until, prune, reopen
+from fedsim.study.execution.pending import Until, prune, reopen
 from fedsim.study.rank_agreement import on_root
 
 if TYPE_CHECKING:

@@ -207,7 +207,10 @@ def test_compare_reads_a_target_as_it_is_printed(tmp_path):
 def test_an_unrecorded_metric_of_a_question_is_reported_before_the_first_run(tmp_path, capsys, metric, is_wrong):
     """A check reports it, too."""
     scenario = STUDY | {"question": {"metric": metric}}
-    with mock.patch("fedsim.study.driver.simulate", side_effect=ZeroDivisionError), pytest.raises(ZeroDivisionError):
+    with (
+        mock.patch("fedsim.study.execution.driver.simulate", side_effect=ZeroDivisionError),
+        pytest.raises(ZeroDivisionError),
+    ):
         fedsim.run(scenario, folder=tmp_path)
     note = f"question: {metric} is not among the recorded metrics"
     assert (note in " ".join(capsys.readouterr().err.split())) == is_wrong
