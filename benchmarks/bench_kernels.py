@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from fedsim.api.algorithm import Sampling
-from fedsim.engine.network.mixing import by_position, mix_rows
-from fedsim.engine.network.row_addresses import addresses_of
+from fedsim.engine.communication.mixing import by_position, mix_rows
+from fedsim.engine.communication.row_addresses import addresses_of
 from fedsim.engine.sampling import draw
 from fedsim.engine.streams import Streams
 from fedsim.engine.sums import tree_sum

@@ -75,7 +75,7 @@ import numpy as np, torch
 from fedsim.api.requests import Route
 from fedsim.columns import Counts
 from fedsim.parallel.layout import Layout
-from fedsim.engine.network.answers import LocalNetwork
+from fedsim.engine.communication.answers import LocalNetwork
 from fedsim.parallel.machine import prepare
 from fedsim.parallel.collectives import connected
 from fedsim.topology.topology import Topology

@@ -22,7 +22,7 @@ from fedsim.algorithms.sgd import DecentralizedSGD
 from fedsim.api.algorithm import Sampling
 from fedsim.api.requests import Mix
 from fedsim.columns import Counts
-from fedsim.engine.network.accelerator import DeviceNetwork
+from fedsim.engine.communication.accelerator import DeviceNetwork
 from fedsim.parallel.layout import Layout
 from fedsim.parallel.links import ThroughHost
 from fedsim.parallel.local import LocalTransport

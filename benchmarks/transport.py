@@ -23,7 +23,7 @@ import numpy as np
 import torch
 
 from fedsim.algorithms.dproxsgt import GradientTracking
-from fedsim.engine.network.halo import N_HEADER_WORDS
+from fedsim.engine.communication.halo import N_HEADER_WORDS
 from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.detect import connect
 from fedsim.parallel.launchers import command

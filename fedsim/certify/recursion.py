@@ -22,7 +22,7 @@ from fedsim.api.problem import Pass, Problem
 from fedsim.api.requests import Mean, Mix, Sum
 from fedsim.compression.compressors import Compressor, Quality
 from fedsim.compression.packets import Body, DensePacket
-from fedsim.engine.network.request_rows import dense
+from fedsim.engine.communication.request_rows import dense
 from fedsim.engine.states import parts_of
 from fedsim.errors import Unsupported
 

@@ -10,7 +10,7 @@ from fedsim.cluster.gossip import as_chain
 from fedsim.cluster.wiring import Wiring
 from fedsim.engine.streams import pair, purpose
 from fedsim.system.kernels import njit
-from fedsim.topology.network import NO_LINK
+from fedsim.topology.physical_network import NO_LINK
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 
 from fedsim.api.requests import ToServer
 from fedsim.engine.bounds import TooFewClients
+from fedsim.engine.communication.request_rows import lengths
 from fedsim.engine.feature import Feature, PassOn, Run
-from fedsim.engine.network.request_rows import lengths
 
 if TYPE_CHECKING:
     from fedsim.cluster.clock import ClusterClock

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from fedsim.cluster.sections import Cluster, Links, SiteNetwork
 from fedsim.errors import InputError, few
-from fedsim.topology.network import MOST_SITES, Network
+from fedsim.topology.physical_network import MOST_SITES, Network
 from fedsim.topology.topology import Topology, unmatched_names
 
 Reals = NDArray[np.float64]

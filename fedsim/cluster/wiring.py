@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.cluster.transfers import ACCESS, exchange, users_of
-from fedsim.topology.network import NO_LINK
+from fedsim.topology.physical_network import NO_LINK
 
 if TYPE_CHECKING:
     from fedsim.cluster.platform import Platform

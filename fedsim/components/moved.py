@@ -16,7 +16,7 @@ from typing import Any
 _FOLDERS = (
     ("engine", "engine.rounds", "clients coroutines outputs pooled"),
     ("engine", "engine.events", "clocks flow gradients kernel plain plain_first waves"),
-    ("engine", "engine.network", "halo mixing routes"),
+    ("engine", "engine.communication", "halo mixing routes"),
     ("engine", "engine.features", "adversary budget buffers guard noise queries"),
     ("problems", "problems.analytic", "compiled least_squares logistic multinomial nonconvex_logistic quadratic"),
     ("problems", "problems.analytic", "shared_curvature"),

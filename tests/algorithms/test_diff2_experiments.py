@@ -7,7 +7,7 @@ from support.private_cases import played, prepared, scenario
 
 import fedsim
 from fedsim.api.privacy import Privacy
-from fedsim.privacy.advisor import advise
+from fedsim.privacy.restart_period import advise
 
 CURVED = {"kind": "shared_curvature"}
 DIFF2 = {"kind": "diff2_gd", "eta": 1.0, "clip_grad": 1.5, "clip_diff": 1.0}

@@ -10,8 +10,8 @@ import torch
 from support.imitated_gloo import over_gloo
 from support.runs import prepared_run
 
-from fedsim.engine.network import halo
-from fedsim.engine.network.wire import Wire
+from fedsim.engine.communication import halo
+from fedsim.engine.communication.wire import Wire
 from fedsim.parallel.local import LocalTransport
 from fedsim.results.frames import read_frames
 from fedsim.runtime import build, job_advancer, play

@@ -13,7 +13,7 @@ from support.launching import launch, needs_mpi, run_helper, with_horizon
 import fedsim
 from fedsim.api.problem import Minibatch
 from fedsim.data.table import Data
-from fedsim.engine.network.device_sums import Fused, Passes, can_fuse
+from fedsim.engine.communication.device_sums import Fused, Passes, can_fuse
 from fedsim.parallel.links import ThroughHost
 from fedsim.parallel.local import LocalTransport
 from fedsim.problems.networks.module import ModuleProblem

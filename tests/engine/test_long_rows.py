@@ -5,7 +5,7 @@ import torch
 
 import fedsim
 from fedsim.api import rows
-from fedsim.engine.network import answers, parts
+from fedsim.engine.communication import answers, parts
 
 DATA = {"kind": "synthetic_classification", "samples": 8, "dim": 4, "classes": 3}
 UNEQUAL = {"kind": "dirichlet_sizes", "alpha": 2.0, "min_size": 2}

@@ -11,11 +11,11 @@ from scipy.stats import norm
 
 from fedsim.api.privacy import Privacy
 from fedsim.errors import InputError, RunError
-from fedsim.privacy.advisor import advise
 from fedsim.privacy.bounds import simulated_delta
 from fedsim.privacy.gaussian import delta_of, epsilon_of, mu_of
 from fedsim.privacy.ledger import FILE, Entry, Ledger, read
 from fedsim.privacy.noise_multipliers import Planned, multipliers, paper
+from fedsim.privacy.restart_period import advise
 from fedsim.privacy.sampled import epsilon_of_events
 
 DELTA = 1e-5

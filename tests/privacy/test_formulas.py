@@ -9,9 +9,9 @@ from scipy import stats
 from fedsim.api.privacy import Planned, Privacy
 from fedsim.errors import InputError
 from fedsim.privacy import noise_multipliers
-from fedsim.privacy.advisor import advise
 from fedsim.privacy.bounds import _attack_counts, _epsilon_lower_bound, certified_epsilon, separation, simulated_delta
 from fedsim.privacy.gaussian import delta_of, mu_of
+from fedsim.privacy.restart_period import advise
 from fedsim.privacy.statement import statement
 
 PRIVACY = Privacy(epsilon=3.0, delta=1e-5)

@@ -6,8 +6,8 @@ import torch
 from fedsim.api.requests import Gather, Mean, Mix, Route, Sum
 from fedsim.columns import Counts
 from fedsim.compression.compressors import TopK, compressed
-from fedsim.engine.network.accelerator import DeviceNetwork
-from fedsim.engine.network.answers import LocalNetwork
+from fedsim.engine.communication.accelerator import DeviceNetwork
+from fedsim.engine.communication.answers import LocalNetwork
 from fedsim.parallel.layout import Layout
 from fedsim.topology.build import build
 from fedsim.topology.mixing import mixing_matrix

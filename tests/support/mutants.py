@@ -29,7 +29,7 @@ AREAS = {
         ["tests/privacy", "tests/engine/features", "tests/algorithms/test_diff2.py"],
     ),
     "counts": (
-        ["engine/costs.py", "engine/oracle.py", "engine/network/answers.py", "engine/limits.py"],
+        ["engine/costs.py", "engine/oracle.py", "engine/communication/answers.py", "engine/limits.py"],
         ["tests/engine"],
     ),
     "scores": (["runtime/observing/scores.py"], ["tests/runtime"]),

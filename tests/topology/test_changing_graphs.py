@@ -15,7 +15,7 @@ from fedsim.algorithms.dproxsgt import GradientTracking
 from fedsim.algorithms.extra import ExactDiffusion
 from fedsim.api.requests import Gather, Mix
 from fedsim.columns import Counts
-from fedsim.engine.network.answers import LocalNetwork
+from fedsim.engine.communication.answers import LocalNetwork
 from fedsim.errors import InputError, RunError, Unsupported
 from fedsim.parallel.layout import Layout
 from fedsim.problems.analytic.quadratic import Quadratic

@@ -8,7 +8,7 @@ from support.threads import in_ranks
 import fedsim
 from fedsim.api.requests import Mean, Mix
 from fedsim.columns import Counts
-from fedsim.engine.network.answers import LocalNetwork
+from fedsim.engine.communication.answers import LocalNetwork
 from fedsim.parallel.layout import Layout
 from fedsim.topology.build import build
 from fedsim.topology.mixing import mixing_matrix

@@ -3,5 +3,5 @@
 A feature is a subclass of `fedsim.engine.feature.Feature`. `order.py` lists all features, and gives the reasons for
 their order. A run imports only the features that it uses.
 
-Features may import the shared modules of `engine` and `engine.network`, but no engine.
+Features may import the shared modules of `engine` and `engine.communication`, but no engine.
 """

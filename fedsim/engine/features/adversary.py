@@ -25,8 +25,8 @@ from numpy.typing import NDArray
 from fedsim.api.requests import Attacked, Gather, Mix, Route, Serve, ToServer, WithValues
 from fedsim.components import registry
 from fedsim.compression.derived import Altered
+from fedsim.engine.communication.request_rows import dense, rows_for_receivers
 from fedsim.engine.feature import Feature, PassOn, Run
-from fedsim.engine.network.request_rows import dense, rows_for_receivers
 from fedsim.engine.sums import tree_sum
 from fedsim.errors import RunError, Unsupported
 from fedsim.system.annotations import signature

@@ -23,8 +23,8 @@ from fedsim.api.requests import Collect, Gather, Mean, Mix, OfRows, Route, Serve
 from fedsim.api.rows import alike, repeated
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.client_rows import ClientRows, Kept, zeros
+from fedsim.engine.communication.request_rows import dense
 from fedsim.engine.feature import Feature, PassOn, Run
-from fedsim.engine.network.request_rows import dense
 from fedsim.engine.row_blocks import Models, are_large, deferred
 from fedsim.engine.states import changed_parts
 from fedsim.engine.streams import START

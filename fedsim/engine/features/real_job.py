@@ -9,8 +9,8 @@ import numpy as np
 
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.compression.compressors import Compressor
+from fedsim.engine.communication.halo import Ints
 from fedsim.engine.feature import Feature, Run
-from fedsim.engine.network.halo import Ints
 
 # An exchange may send so many bytes of headers and lengths to each other rank, which no simulation counts.
 HEADER_ALLOWANCE = 128

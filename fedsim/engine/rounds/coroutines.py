@@ -22,8 +22,8 @@ from fedsim.errors import InputError, RunError
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import SyncAlgorithm
+    from fedsim.engine.communication.answers import LocalNetwork
     from fedsim.engine.feature import Run
-    from fedsim.engine.network.answers import LocalNetwork
     from fedsim.engine.oracle import BlockOracle
 
 Block = Coroutine[Any, Any, Any]

@@ -8,7 +8,7 @@ import numpy as np
 
 from fedsim.engine.sums import bytes_of_sum, is_gathered
 from fedsim.scenario.combinations import needs_server
-from fedsim.topology.network import NO_LINK
+from fedsim.topology.physical_network import NO_LINK
 
 if TYPE_CHECKING:
     from fedsim.cluster.platform import Platform

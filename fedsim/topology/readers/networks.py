@@ -15,7 +15,7 @@ from fedsim.api.frozen import field_values
 from fedsim.errors import InputError, few
 from fedsim.formats.compressed import decompressed
 from fedsim.formats.text import ERRORS, decoded, rows, whole_names
-from fedsim.topology.network import Network
+from fedsim.topology.physical_network import Network
 from fedsim.topology.readers import files, formats, matrices
 from fedsim.topology.readers.listed import LATENCIES, SPEEDS, ListedGraph, column_name, node_names, similar_names
 from fedsim.topology.search_path import find

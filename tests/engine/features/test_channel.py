@@ -14,8 +14,8 @@ from support.threads import in_ranks
 
 import fedsim
 from fedsim.api.channel import Bursts, Channel, Delay
+from fedsim.engine.communication.faults import LOST, Faults
 from fedsim.engine.features.channel import ImperfectChannel
-from fedsim.engine.network.faults import LOST, Faults
 from fedsim.errors import RunError
 from fedsim.parallel.layout import Layout
 from fedsim.problems.analytic.quadratic import Quadratic

@@ -12,8 +12,8 @@ from support.runs import started_runner
 from fedsim.api.algorithm import SyncAlgorithm
 from fedsim.api.requests import Gather, Mean, Mix, Rows, Sum
 from fedsim.api.rows import joined
-from fedsim.engine.network.mixing import by_position, mix_rows
-from fedsim.engine.network.row_addresses import addresses_of
+from fedsim.engine.communication.mixing import by_position, mix_rows
+from fedsim.engine.communication.row_addresses import addresses_of
 from fedsim.engine.rounds.rules import MOST_KEPT_NUMBERS
 from fedsim.engine.rounds.run import Rounds
 from fedsim.errors import Diverged, InputError, RunError

@@ -12,8 +12,8 @@ from support.threads import in_ranks
 
 from fedsim.api.requests import Gather, Mean, Mix, Request, Route, Sum
 from fedsim.columns import Counts
+from fedsim.engine.communication.answers import LocalNetwork
 from fedsim.engine.feature_calls import FeatureCalls
-from fedsim.engine.network.answers import LocalNetwork
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.streams import Streams
 from fedsim.errors import RunError, Unsupported

@@ -6,8 +6,8 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from fedsim.engine.network.mixing import by_position, mix_rows
-from fedsim.engine.network.row_addresses import addresses_of
+from fedsim.engine.communication.mixing import by_position, mix_rows
+from fedsim.engine.communication.row_addresses import addresses_of
 from fedsim.topology.mixing import mixing_matrix
 from fedsim.topology.topology import Topology
 

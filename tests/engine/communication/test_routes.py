@@ -9,8 +9,8 @@ from support.threads import in_ranks
 
 from fedsim.api.requests import Route
 from fedsim.columns import Counts
-from fedsim.engine.network.answers import LocalNetwork
-from fedsim.engine.network.routes import taken
+from fedsim.engine.communication.answers import LocalNetwork
+from fedsim.engine.communication.routes import taken
 from fedsim.errors import RunError
 from fedsim.parallel.layout import Layout
 from fedsim.topology.topology import Topology

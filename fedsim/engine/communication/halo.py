@@ -30,7 +30,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.compression.packets import framed, unframed
-from fedsim.engine.network.row_addresses import addresses_of, copy_rows
+from fedsim.engine.communication.row_addresses import addresses_of, copy_rows
 from fedsim.errors import RunError
 from fedsim.parallel.transport import Bytes, Transport, as_bytes
 

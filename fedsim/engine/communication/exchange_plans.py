@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.engine.network.halo import Csr, Ghosts, Ints
-from fedsim.engine.network.mixing import by_position
+from fedsim.engine.communication.halo import Csr, Ghosts, Ints
+from fedsim.engine.communication.mixing import by_position
 from fedsim.errors import Unsupported
 from fedsim.parallel.layout import Layout
 from fedsim.topology.weights import NAMES, Weights, WeightSequence, without_edges

@@ -12,9 +12,9 @@ from support.threads import in_ranks
 from fedsim.api.requests import Collect, Gather, Mean, Mix, Serve, Sum
 from fedsim.columns import Counts
 from fedsim.engine.cohort import Cohort
+from fedsim.engine.communication import answers
+from fedsim.engine.communication.answers import LONG_PART, LocalNetwork
 from fedsim.engine.feature_calls import FeatureCalls
-from fedsim.engine.network import answers
-from fedsim.engine.network.answers import LONG_PART, LocalNetwork
 from fedsim.errors import RunError
 from fedsim.parallel.layout import Layout
 from fedsim.topology.build import build

@@ -9,7 +9,7 @@ from functools import cache
 import numpy as np
 import torch
 
-from fedsim.engine.network.halo import Csr, Ints
+from fedsim.engine.communication.halo import Csr, Ints
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,7 @@ class Fused:
 
         Both tensors must be contiguous. The entries of a row are added from left to right.
         """
-        from fedsim.engine.network.triton_sums import write_sums
+        from fedsim.engine.communication.triton_sums import write_sums
 
         if len(self.rows):
             write_sums(self.rows, self.offsets, self.columns, self.weights, values, out)

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from fedsim.api.requests import Attacked, Collect, Gather, Mean, Packet, Route, Serve, Sum
 from fedsim.compression.derived import Coded
 from fedsim.compression.packets import Decoded, framed, numbers, raw, unframed
-from fedsim.engine.network.request_rows import dense, lengths_of
+from fedsim.engine.communication.request_rows import dense, lengths_of
 from fedsim.errors import RunError
 
 Part = torch.Tensor | Packet

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from fedsim.compression.derived import Altered
 from fedsim.compression.packets import Decoded, framed, unframed
-from fedsim.engine.network.halo import Ints, start_with_headers
+from fedsim.engine.communication.halo import Ints, start_with_headers
 from fedsim.parallel.transport import Transport
 
 if TYPE_CHECKING:

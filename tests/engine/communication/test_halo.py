@@ -8,10 +8,10 @@ from support.threads import in_ranks
 from fedsim.api.requests import Gather, Mix
 from fedsim.columns import Counts
 from fedsim.compression.compressors import TopK
-from fedsim.engine.network.accelerator import DeviceNetwork
-from fedsim.engine.network.answers import LocalNetwork
-from fedsim.engine.network.halo import Ghosts
-from fedsim.engine.network.mixing import by_position
+from fedsim.engine.communication.accelerator import DeviceNetwork
+from fedsim.engine.communication.answers import LocalNetwork
+from fedsim.engine.communication.halo import Ghosts
+from fedsim.engine.communication.mixing import by_position
 from fedsim.engine.streams import RoundDraws, Streams
 from fedsim.errors import RunError
 from fedsim.parallel.layout import Layout
