@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -22,12 +21,6 @@ if TYPE_CHECKING:
     from fedsim.formats.npz import Pieces
     from fedsim.scenario.scenario import Scenario
 
-# Factors by which the last value of a finished run is far above its first one. A start may be near the optimum.
-DIVERGENCE_FACTORS = {"distance": 1e6, "loss": 10}
-# Below this value, a run may start at the minimiser. Even a stable method leaves it, and then levels off or returns.
-NEAR_MINIMISER = 1e-6
-GROWTH_FROM_MINIMISER = 1e3  # factor in the second half of such a run that shows its divergence
-UNOBSERVED_FIRST_HALF = 1e3  # stands for the largest value in the first half, if that has no observation
 LOCK_WAIT_SECONDS = 1.0  # seconds to wait for a process that only checks the lock of a folder
 LONG_TRIAL_SECONDS = 5.0  # From then on, a trial has a folder, whose metrics can be watched.
 
@@ -155,28 +148,11 @@ class Journal:
             progress = {"rows": len(self._recorder), "metrics": self._recorder.rows_hash, "wall_seconds": wall}
             self._files.save_checkpoint(arrays, {**progress, **self._input_hashes, **self._version_and_parameters})
 
-    def values(self, name: str) -> list[float]:
-        """Return the recorded values of a column, also those before the run was resumed."""
+    @property
+    def recorded(self) -> Recorder:
+        """The recorded metrics, also those before the run was resumed."""
         assert self._recorder is not None
-        return self._recorder.values(name)
-
-    def divergence_note(self) -> list[str]:
-        """Return a note if the final distance or loss of a finished run is much larger than at the start."""
-        assert self._recorder is not None
-        first = self._recorder.first
-        last = self._recorder.last
-        for name, factor in DIVERGENCE_FACTORS.items():
-            initial, final = first.get(name), last.get(name)
-            if initial is None or final is None:
-                continue
-            limit = factor * abs(initial)
-            if 0 < abs(initial) < NEAR_MINIMISER:
-                first_half = map(abs, self._recorder.of_first_half(name))
-                limit = max(limit, GROWTH_FROM_MINIMISER * max(first_half, default=UNOBSERVED_FIRST_HALF))
-            # A metric that starts at 0 has no scale to compare with.
-            if limit > 0 and final > limit and math.isfinite(final):
-                return [f"{name} grew from {initial:.3g} to {final:.3g}"]
-        return []
+        return self._recorder
 
     def note(self, facts: dict[str, Any]) -> None:
         """Write the status of a run that is about to be ended because one of its processes is lost.
