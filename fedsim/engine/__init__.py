@@ -12,6 +12,6 @@ oracle, which computes and counts gradients (`oracle.py`), random streams, and t
 the mathematical packages and `parallel`, but no scenario, result or command.
 
 **Sums.** Floating-point sums depend on their order, so the order is fixed everywhere. Neighbours are added in ascending
-position (`communication/mixing.py`), and global sums follow a binary tree over all positions (`sums.py`). Therefore, results
-do not depend on the number of processes, not even in the last bit.
+position (`communication/mixing.py`), and global sums follow a binary tree over all positions (`sums.py`).
+Therefore, results do not depend on the number of processes, not even in the last bit.
 """
