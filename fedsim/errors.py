@@ -99,6 +99,10 @@ class DivergedAlone(Diverged):
     """The run diverges, and this rank cannot continue until the others learn of it. So the whole job must end."""
 
 
+class FedsimWarning(UserWarning):
+    """Class of all warnings of fedsim, by which `warnings.filterwarnings` can select them."""
+
+
 def folder_of(error: BaseException) -> Path | None:
     """Return the folder of the run that an error or an interruption has ended, if fedsim has noted it."""
     return vars(error).get("folder")

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.errors import InputError
+from fedsim.errors import FedsimWarning, InputError
 
 Inputs = torch.Tensor | dict[str, torch.Tensor]
 Labels = torch.Tensor | NDArray[np.str_]
@@ -85,6 +85,7 @@ def _warn_of_palette(given: Any) -> None:
     if getattr(given, "mode", None) == "P":
         warnings.warn(
             "data: an image has a palette, so the model gets the numbers of its colours. Call convert('RGB')",
+            FedsimWarning,
             stacklevel=1,
         )
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.components.code_folder import PROJECT, python_files, sha256_of_code
-from fedsim.errors import InputError, did_you_mean, few, quoted
+from fedsim.errors import FedsimWarning, InputError, did_you_mean, few, quoted
 
 COMPONENTS = ("serverapp", "clientapp")
 ALLOWED_TYPE_DESCRIPTIONS = {bool: "true or false", int: "a whole number", float: "a number", str: "a text"}
@@ -154,7 +154,9 @@ def _checked_value(key: str, value: Any, default_type: type) -> Any:
     is_flower_type = type(value) in ALLOWED_TYPE_DESCRIPTIONS
     if not is_flower_type:
         raise InputError(f"problem.config.{key}: got {quoted(value)}. Use {expected}")
-    warnings.warn(f"problem.config.{key}: got {quoted(value)}, but the default is {expected}", stacklevel=3)
+    warnings.warn(
+        f"problem.config.{key}: got {quoted(value)}, but the default is {expected}", FedsimWarning, stacklevel=3
+    )
     return value
 
 

@@ -6,7 +6,7 @@ import io
 import warnings
 from typing import Any
 
-from fedsim.errors import InputError, few
+from fedsim.errors import FedsimWarning, InputError, few
 
 
 def first_sheet(data: bytes, where: str, **options: Any) -> Any:
@@ -36,7 +36,9 @@ def first_sheet(data: bytes, where: str, **options: Any) -> Any:
         )
     if len(names) > 1:
         others = few(map(repr, names[1:]))
-        warnings.warn(f"{where}: fedsim reads the first sheet, {names[0]!r}, and not {others}", stacklevel=2)
+        warnings.warn(
+            f"{where}: fedsim reads the first sheet, {names[0]!r}, and not {others}", FedsimWarning, stacklevel=2
+        )
     return frame
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from transformers.trainer_callback import TrainerCallback, TrainerControl, TrainerState
 from transformers.training_args import TrainingArguments
 
-from fedsim.errors import InputError
+from fedsim.errors import FedsimWarning, InputError
 from fedsim.system.callers import resumed_checkpoint
 
 
@@ -41,7 +41,7 @@ class BalancerCallback(TrainerCallback):
             try:
                 self._balancers.load(folder)
             except InputError as error:  # The job may not have been balanced so far.
-                warnings.warn(f"{error}. The training continues with the model's biases", stacklevel=1)
+                warnings.warn(f"{error}. The training continues with the model's biases", FedsimWarning, stacklevel=1)
 
     def on_optimizer_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any

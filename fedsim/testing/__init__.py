@@ -26,7 +26,7 @@ from typing import Any
 from fedsim.api.algorithm import Algorithm, ServerAlgorithm, SyncAlgorithm
 from fedsim.api.problem import Problem, ProblemSpec
 from fedsim.components import factory, registry
-from fedsim.errors import InputError, NeedsNetwork
+from fedsim.errors import FedsimWarning, InputError, NeedsNetwork
 from fedsim.invariants.algorithms import check_algorithm, default_topology
 from fedsim.invariants.problems import DEFAULT_PROBLEM, NODES, check_problem, default_problem
 from fedsim.invariants.report import Report
@@ -107,7 +107,9 @@ def check(
         all_sections = given_sections
     if overrides and isinstance(candidate, Problem):
         warnings.warn(
-            "testing.check: overrides have no effect on a problem that is already built. Give its section", stacklevel=2
+            "testing.check: overrides have no effect on a problem that is already built. Give its section",
+            FedsimWarning,
+            stacklevel=2,
         )
 
     # The prints, logs and warnings of the trial runs are hidden.

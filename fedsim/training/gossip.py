@@ -32,7 +32,7 @@ from fedsim.api.speeds import SpeedRule, Speeds
 from fedsim.columns import Counts
 from fedsim.engine.events import kernel
 from fedsim.engine.features.throttle import Throttle
-from fedsim.errors import Diverged, InputError, RunError
+from fedsim.errors import Diverged, FedsimWarning, InputError, RunError
 from fedsim.live.node_events import ACCEPT, OFFER
 from fedsim.live.runner import LiveEvents, Shortfall
 from fedsim.training.driver import count_arrays, own_counts, saved_counts
@@ -145,7 +145,7 @@ class GossipDriver:
         self._ensure_gossip_runs()
         if self._warning_on_speeds and not self._has_warned_of_speeds:
             self._has_warned_of_speeds = True
-            warnings.warn(self._warning_on_speeds, stacklevel=4)
+            warnings.warn(self._warning_on_speeds, FedsimWarning, stacklevel=4)
         table = self._table_for_current_lr(runner)
         if self._shares_schedule:
             table = self._at_step_of_slowest_rank(table, runner.weight)
@@ -298,6 +298,7 @@ class GossipDriver:
                 f"algorithm: the nodes of {self._algorithm.called} have made {exchanges} exchanges, but the rates plan"
                 f" {planned:.0f} for their steps. So their models differ more than in a simulation. Use larger batches,"
                 " or a synchronous method",
+                FedsimWarning,
                 stacklevel=4,
             )
 
@@ -308,6 +309,7 @@ class GossipDriver:
             warnings.warn(
                 f"optimizer: slow ranks took {late_steps} steps after another rank had left its loop, so all models"
                 " have moved towards their data. Loop over optimizer.batches(loader), which ends on all ranks together",
+                FedsimWarning,
                 stacklevel=4,
             )
         self._steps_at_first_arrival = None

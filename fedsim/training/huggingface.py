@@ -11,7 +11,7 @@ from transformers.trainer_callback import TrainerCallback, TrainerControl, Train
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from transformers.training_args import TrainingArguments
 
-from fedsim.errors import InputError
+from fedsim.errors import FedsimWarning, InputError
 from fedsim.training.optimizer import Optimizer
 
 
@@ -58,6 +58,7 @@ class FedsimCallback(TrainerCallback):
             warnings.warn(
                 f"FedsimCallback: this checkpoint lacks the last {saved['lost steps']} local steps of its training,"
                 " so the result differs from that of an uninterrupted job",
+                FedsimWarning,
                 stacklevel=1,
             )
 
@@ -135,5 +136,7 @@ def _warn_of_waiting(args: TrainingArguments, loader: Any) -> None:
     for advice, applies in applies_by_advice.items():
         if applies:
             warnings.warn(
-                f"FedsimCallback: the Trainer lets all ranks wait for each other in every step. {advice}", stacklevel=1
+                f"FedsimCallback: the Trainer lets all ranks wait for each other in every step. {advice}",
+                FedsimWarning,
+                stacklevel=1,
             )

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from fedsim.errors import InputError
+from fedsim.errors import FedsimWarning, InputError
 from fedsim.training.optimizer import Optimizer
 from fedsim.training.tensors import Snapshots
 
@@ -77,6 +77,7 @@ class FedsimCallback(*(callbacks.Callback for callbacks in _CALLBACKS)):
             warnings.warn(
                 "FedsimCallback: Lightning lets all ranks wait for rank 0 before every batch, even in local and"
                 " asynchronous steps. If the ranks differ in speed, write the loop yourself",
+                FedsimWarning,
                 stacklevel=1,
             )
 

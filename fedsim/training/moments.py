@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from fedsim.errors import InputError
+from fedsim.errors import FedsimWarning, InputError
 from fedsim.training.model import START_AGAIN
 
 KEYS_OF_TORCH = ("momentum_buffer", "exp_avg", "exp_avg_sq")
@@ -26,7 +26,7 @@ class _Entry(dict[str, Any]):
 
     def __contains__(self, key: object) -> bool:
         if key in KEYS_OF_TORCH:
-            warnings.warn(_lacks(key), stacklevel=2)
+            warnings.warn(_lacks(key), FedsimWarning, stacklevel=2)
         return super().__contains__(key)
 
     def get(self, key: str, default: Any = None) -> Any:

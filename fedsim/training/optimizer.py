@@ -17,7 +17,7 @@ from fedsim.algorithms.compressed_server import DIANA, EF21
 from fedsim.algorithms.optimisers import SGD, Adam, Muon
 from fedsim.algorithms.sgd import AllReduceSGD
 from fedsim.api.algorithm import Algorithm, SyncAlgorithm
-from fedsim.errors import InputError, quoted
+from fedsim.errors import FedsimWarning, InputError, quoted
 from fedsim.system.callers import running_calls
 from fedsim.system.generators import repeater
 from fedsim.topology.topology import Topology
@@ -203,6 +203,7 @@ class Optimizer(torch.optim.Optimizer):
             warnings.warn(
                 "optimizer.step: no parameter has a gradient. Unlike in torch, this counts as a step of the method."
                 " Remove calls before the first backward pass",
+                FedsimWarning,
                 stacklevel=3,
             )
         # A GradScaler sets `found_inf` on the optimiser if the gradients have overflowed.
@@ -258,6 +259,7 @@ class Optimizer(torch.optim.Optimizer):
                 "optimizer: the trainer would save the point of rank 0 instead of the trained model, and cannot resume"
                 f" from its checkpoints.{of_tokens if has_token_weights else ''} Add {module}.FedsimCallback() to its"
                 " callbacks",
+                FedsimWarning,
                 stacklevel=2,
             )
 
@@ -319,6 +321,7 @@ class Optimizer(torch.optim.Optimizer):
             warnings.warn(
                 f"lr: the ranks have {[lr[0] for lr in lrs]}, so their models drift apart. Step the scheduler alike on"
                 " all ranks, also after an overflow",
+                FedsimWarning,
                 stacklevel=2,
             )
         self._model.begin_evaluation(self._driver.output() if own else self._common_model())
@@ -369,6 +372,7 @@ class Optimizer(torch.optim.Optimizer):
             warnings.warn(
                 f"optimizer.state_dict: the state is that after round {self.round}, without the {unsaved}"
                 " gradients since then. Save it when optimizer.round has just increased",
+                FedsimWarning,
                 stacklevel=2,
             )
         return self._own_state()
@@ -410,6 +414,7 @@ class Optimizer(torch.optim.Optimizer):
             warnings.warn(
                 f"optimizer: the training has ended within a round. The model is that after round {self.round}, without"
                 f" the last {unsaved} local steps. Choose a number of steps that is a multiple of a round",
+                FedsimWarning,
                 stacklevel=2,
             )
 
@@ -451,6 +456,7 @@ class Optimizer(torch.optim.Optimizer):
             warnings.warn(
                 f"optimizer.load_state_dict: this also returns the model to its weights of step {state['steps']}. If"
                 f" you want that, load the model first. To reset only the moments: {START_AGAIN}",
+                FedsimWarning,
                 stacklevel=2,
             )
 
@@ -493,6 +499,7 @@ class Optimizer(torch.optim.Optimizer):
             warnings.warn(
                 "optimizer.load_state_dict: the model in the state replaces the other weights that the script has"
                 " loaded. To train these weights, create a new optimiser instead",
+                FedsimWarning,
                 stacklevel=3,
             )
 

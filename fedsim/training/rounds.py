@@ -23,7 +23,7 @@ from fedsim.engine.features.order import ALWAYS_SAVED
 from fedsim.engine.features.real_job import RealJob
 from fedsim.engine.rounds.run import Rounds
 from fedsim.engine.states import saved_fields
-from fedsim.errors import Unsupported
+from fedsim.errors import FedsimWarning, Unsupported
 from fedsim.parallel.links import links_between
 from fedsim.runtime.runners import matrices_of
 from fedsim.training.driver import count_arrays, own_counts, saved_counts
@@ -107,7 +107,7 @@ class RoundsDriver:
         notes = {note: f"algorithm: {note}" for note in self._runner.player.notes()} | self._real_job.own_notes()
         for topic in notes.keys() - self._shown_notes:
             self._shown_notes.add(topic)
-            warnings.warn(notes[topic], stacklevel=4)
+            warnings.warn(notes[topic], FedsimWarning, stacklevel=4)
 
     def batches(self, loader: Any) -> Iterator[Any]:
         if not getattr(self._algorithm, "epochs", None):

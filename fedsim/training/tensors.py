@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from fedsim.errors import InputError, few
+from fedsim.errors import FedsimWarning, InputError, few
 from fedsim.problems.networks.layout import is_in_state_dict, slot_of
 from fedsim.system.tensor_bytes import tensor_bytes
 from fedsim.training.wrappers import checksum
@@ -129,7 +129,9 @@ class OtherTensors:
                 self._initial_sums[name] = None
         if unknown:
             warnings.warn(
-                f"optimizer.load_state_dict: the model lacks {few(unknown)}, which the state has", stacklevel=3
+                f"optimizer.load_state_dict: the model lacks {few(unknown)}, which the state has",
+                FedsimWarning,
+                stacklevel=3,
             )
 
 
@@ -166,6 +168,7 @@ class Snapshots:
             warnings.warn(
                 f"FedsimCallback: {few(missed)} has begun to change through .data, so this checkpoint has its current"
                 " value instead of that after the last round. Change it under torch.no_grad() instead",
+                FedsimWarning,
                 stacklevel=1,
             )
             self._changing.update(missed)

@@ -20,7 +20,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from fedsim.errors import InputError
+from fedsim.errors import FedsimWarning, InputError
 
 _open = weakref.WeakSet["Wrappers"]()
 
@@ -91,6 +91,7 @@ class Wrappers:
                 f"model: DistributedDataParallel has a subgroup of {n_in_group} processes, but averages nothing there."
                 f" A node is one process, so the method has {n_processes} nodes. To average within groups more often"
                 " than between them, use hierarchical_fedavg",
+                FedsimWarning,
                 stacklevel=2,
             )
 

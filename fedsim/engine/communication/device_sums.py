@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from fedsim.engine.communication.halo import Csr, Ints
+from fedsim.errors import FedsimWarning
 
 
 @dataclass(frozen=True)
@@ -108,7 +109,9 @@ def can_fuse(device: torch.device) -> bool:
     # The error may come from the C compiler or from Triton, or the device may be unknown.
     except Exception as error:
         warnings.warn(
-            f"mixing on {device} is slower than necessary, because Triton does not work ({error})", stacklevel=2
+            f"mixing on {device} is slower than necessary, because Triton does not work ({error})",
+            FedsimWarning,
+            stacklevel=2,
         )
         return False
     return True

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.engine.feature import Feature, Run
+from fedsim.errors import FedsimWarning
 from fedsim.parallel.collectives import reduce_counts
 
 
@@ -82,6 +83,7 @@ class PacketStatistics(Feature):
             warnings.warn(
                 "some compressed messages are longer than without compression (the total so far has"
                 f" {ratio:.3g} times the uncompressed length). Keep fewer values, or send them in a shorter type",
+                FedsimWarning,
                 stacklevel=3,
             )
         self._has_warned_of_long_packets = True
