@@ -39,10 +39,10 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from fedsim.parallel.machine import COMPILATION
 from fedsim.parallel.meetings import Meetings
 from fedsim.parallel.sockets import is_within_host, meet, receive_exactly
 from fedsim.parallel.transport import print_last_message
+from fedsim.system.compilation import COMPILATION
 
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport

@@ -13,7 +13,8 @@ import pytest
 import torch
 
 from fedsim.errors import InputError
-from fedsim.parallel.machine import COMPILATION, _disable_tf32, prepare
+from fedsim.parallel.machine import _disable_tf32, prepare
+from fedsim.system.compilation import COMPILATION
 from fedsim.system.kernels import one_at_a_time
 
 PROGRAM = """

@@ -196,7 +196,7 @@ def test_loops_and_repeated_edges_of_networkx_are_left_out(cls):
 @pytest.mark.slow
 def test_a_slow_random_graph_names_the_fast_generator(monkeypatch, capsys):
     """The line comes while networkx still tries all pairs."""
-    monkeypatch.setattr("fedsim.runtime.long_waits.LONG_SECONDS", 0.01)
+    monkeypatch.setattr("fedsim.system.long_waits.LONG_SECONDS", 0.01)
     run = {"problem": {"kind": "consensus", "dim": 1}, "algorithm": {"kind": "dgd", "eta": 0.1}}
     fedsim.check(topology={"kind": "erdos_renyi", "n": 2100, "p": 0.01}, schedule={"horizon": 1}, **run)
     assert "topology.kind=fast_gnp_random_graph" in capsys.readouterr().err

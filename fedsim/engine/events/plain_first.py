@@ -14,7 +14,7 @@ from typing import Any
 
 from fedsim.engine.events.clocks import Batch
 from fedsim.engine.events.kernel import GRADIENT
-from fedsim.parallel.machine import COMPILATION
+from fedsim.system.compilation import COMPILATION
 from fedsim.system.kernels import is_saved
 
 SWITCH_AFTER_SECONDS = 3.0

@@ -16,7 +16,6 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.parallel.machine import COMPILATION
 from fedsim.results.folder import read_facts, write_facts
 from fedsim.results.result import TUNING
 from fedsim.scenario.load import Study, load_study
@@ -24,6 +23,7 @@ from fedsim.study.execution.pending import PAUSE_SECONDS, State, allow_further_a
 from fedsim.study.retime import without_retimed
 from fedsim.study.searches.scheduler import Search, in_lockstep
 from fedsim.study.study_files import add_trials
+from fedsim.system.compilation import COMPILATION
 from fedsim.system.locks import holding
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from fedsim.files import RANKS
-from fedsim.parallel.machine import COMPILATION
+from fedsim.system.compilation import COMPILATION
 
 LONG_SECONDS = 3.0  # of computation. Waiting for other programs, or for the compiler, does not count.
 # These generators of networkx try every pair of nodes.
