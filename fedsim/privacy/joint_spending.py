@@ -8,9 +8,10 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from fedsim.errors import InputError
-from fedsim.privacy.ledger import FILE, Entry, Ledger, read, without_incomplete_line
+from fedsim.errors import InputError, RunError
+from fedsim.privacy.ledger import FILE, SECURE_KEY, Entry, Ledger, read, without_incomplete_line
 from fedsim.privacy.sampled import Events, total_epsilon
+from fedsim.privacy.statement import PAIRWISE_NOISE_TEXT, SECURE_NOISE_TEXT, SEEDED_NOISE_TEXT
 
 SAME = ("unit", "relation", "delta")
 TRUSTS = ("central", "secagg", "pairwise", "local")  # from the weakest guarantee to the strongest
@@ -39,28 +40,43 @@ def refuse_mixtures(sections: Iterable[tuple[str, dict[str, Any] | None]]) -> No
                 )
 
 
-def composed(folders: Sequence[Path]) -> dict[str, Any] | None:
+def composed(folders: Sequence[Path], further: Iterable[Path] = ()) -> dict[str, Any] | None:
     """Return the total epsilon of several runs on the same data, or None if no run is private.
 
     Each run counts with its worst case, the record or worker about which it reveals most. If some runs have no privacy
-    section, the study as a whole gives no privacy guarantee.
+    section, the study as a whole gives no privacy guarantee. The `further` folders, of runs that the study has
+    replaced, count if they have the same kind of guarantee. The entry `left_out` names the others.
     """
-    texts = [(folder / FILE).read_text(encoding="utf-8") for folder in folders if (folder / FILE).exists()]
-    # A ledger without any complete line has no release, and not even a header.
-    ledgers = [read(text) for text in texts if without_incomplete_line(text)]
+    ledgers = [ledger for ledger in map(_ledger_in, folders) if ledger]
     if not ledgers:
         return None
-    # All runs of a study have the same delta, protected unit and neighbouring relation, so any header will do.
-    header, _ = ledgers[0]
-    epsilon = total_epsilon(_joint_events(ledgers), header["delta"], header["relation"])
     # Every run without a usable ledger counts as unprotected, even if its file is only empty.
     n_unprotected = len(folders) - len(ledgers)
-    assumptions: dict[str, Any] = {}
+    # All runs of a study have the same delta, protected unit and neighbouring relation, so any header will do.
+    header, _ = ledgers[0]
+    left_out = []
+    for folder in further:
+        try:
+            ledger = _ledger_in(folder)
+        except RunError:  # The file is damaged.
+            left_out.append(folder.name)
+            continue
+        if ledger and all(ledger[0][key] == header[key] for key in SAME):
+            ledgers.append(ledger)
+        elif ledger:
+            left_out.append(folder.name)
+
+    epsilon = total_epsilon(_joint_events(ledgers), header["delta"], header["relation"])
+    is_seeded = any(entry.key != SECURE_KEY for _, entries in ledgers for entry in entries)
+    conditions: dict[str, Any] = {
+        "trust": min((header.get("trust", TRUSTS[0]) for header, _ in ledgers), key=TRUSTS.index),
+        "noise": SEEDED_NOISE_TEXT if is_seeded else SECURE_NOISE_TEXT,
+    }
     if colluding := [header["colluding"] for header, _ in ledgers if "colluding" in header]:
-        assumptions["trust"] = min((header["trust"] for header, _ in ledgers), key=TRUSTS.index)
-        assumptions["colluding"] = min(colluding)
+        conditions |= {"colluding": min(colluding), "noise": PAIRWISE_NOISE_TEXT}
     return {
-        **assumptions,
+        **conditions,
+        **({"left_out": left_out} if left_out else {}),
         "unit": header["unit"],
         "relation": header["relation"],
         "delta": header["delta"],
@@ -70,6 +86,12 @@ def composed(folders: Sequence[Path]) -> dict[str, Any] | None:
         "epsilon": epsilon if n_unprotected == 0 else math.inf,
         "note": "all runs used the same data: together they spend this, at the same delta",
     }
+
+
+def _ledger_in(folder: Path) -> tuple[dict[str, Any], list[Entry]] | None:
+    text = (folder / FILE).read_text(encoding="utf-8", errors="replace") if (folder / FILE).exists() else ""
+    # A ledger without any complete line has no release, and not even a header.
+    return read(text) if without_incomplete_line(text) else None
 
 
 def _joint_events(ledgers: Sequence[tuple[dict[str, Any], list[Entry]]]) -> Events:

@@ -32,6 +32,7 @@ from fedsim.privacy.sampled import Events, total_epsilon
 from fedsim.system.locks import can_lock
 
 FILE = "ledger.jsonl"
+SECURE_KEY = "system"  # the `Entry.key` of noise that has no seed
 TOLERANCE = 1e-9  # allowed relative excess over the budget, for rounding
 _MAX_ACCOUNTANT_CALLS = 32  # for the epsilons of the single workers
 

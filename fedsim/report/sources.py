@@ -167,6 +167,8 @@ def _total_privacy_lines(total: dict[str, Any]) -> list[str]:
     text = f"{spent}, {neighbour_clause}."
     if "colluding" in total:
         text += f" Among them, {weakest_assumptions(total)}."
+    elif "trust" in total:
+        text += f" Their weakest trust is {total['trust']}."
     n_unprotected = total["unprotected_runs"]
     if n_unprotected:
         text += f" Runs without privacy: {n_unprotected}. The study as a whole therefore has no guarantee."

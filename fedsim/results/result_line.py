@@ -34,6 +34,8 @@ def course_of(run: Any, name: str) -> str:
     if (constant := run.facts.get("constant", {}).get(name)) is not None:
         is_better = run.last(name) > constant if name == "test_accuracy" else run.last(name) < constant
         rival = "always predicting the same " + ("class" if name == "test_accuracy" else "value")
+        if run.settings.get("privacy"):
+            rival = "the best constant on the test records"
         score = as_text(name, factor * constant)
         text += f"; {rival} gives {score}" if is_better else f", which is no better than {rival} ({score})"
     return text

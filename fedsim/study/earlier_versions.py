@@ -16,14 +16,12 @@ from pathlib import Path
 
 from fedsim import __version__
 from fedsim.errors import InputError, shell_word
-from fedsim.privacy.ledger import FILE as LEDGER
 from fedsim.results.result import STUDY, TUNING, StudyResult
 from fedsim.results.trials import TABLE
 from fedsim.results.versions import has_started, version_of
 from fedsim.study.plan import say
 
 PREFIX = "earlier-"
-SPENT_PRIVACY = "have spent privacy, too. The epsilon of the new runs does not include theirs"
 
 
 def other_version(study: StudyResult, reused: Container[str] = ()) -> str | None:
@@ -74,19 +72,7 @@ def keep_earlier_study(root: Path, reused: Container[str]) -> bool:
         f"fedsim {version} has computed this study, and {__version__} may give other numbers, so all runs are repeated."
         f" The earlier results and their selection stay in {copy}",
     )
-    if _is_private(copy):
-        say("privacy", f"the earlier runs {SPENT_PRIVACY}")
     return True
-
-
-def notes_on_earlier_studies(root: Path) -> list[str]:
-    """Return a note if the folder has private studies of earlier versions."""
-    names = [file.parent.name for file in sorted(root.glob(f"{PREFIX}*/{STUDY}")) if _is_private(file.parent)]
-    return [f"privacy: the runs in {' and '.join(names)} {SPENT_PRIVACY}"] if names else []
-
-
-def _is_private(folder: Path) -> bool:
-    return any(folder.rglob(LEDGER))
 
 
 def _has_same_study(copy: Path, root: Path) -> bool:

@@ -226,7 +226,7 @@ def test_the_guarantee_names_its_observers(tmp_path):
     texts = ["\n".join(statement(result.facts)) for result in (none, one, study)]
     assert "no node is protected from another (trust: pairwise, colluding: 0)" in texts[0]
     assert "any one curious node that also reads all messages (trust: pairwise, colluding: 1)" in texts[1]
-    assert "weakest trust is pairwise, and the smallest colluding is 0" in texts[2]
+    assert "no node is protected from another (weakest trust: pairwise, colluding: 0)" in texts[2]
     texts += [str(privacy_in_report(result)) for result in (none, one)]
     assert "colluding: 0, pairwise noise protects from an outsider" in texts[3]
     assert "colluding: 1" in texts[4]
@@ -345,4 +345,6 @@ def test_a_comparison_says_once_which_variants_use_no_differences(tmp_path):
     """The period 1 is marked below the table, and other periods are not."""
     variants = {"off": {"algorithm.restart_period": 1}, "on": {}}
     study = fedsim.run(SMALL | {"variants": variants, "seeds": 2}, folder=tmp_path / "study")
-    assert str(study).count("off: restart_period=1 uses no differences") == str(study).count("no differences") == 1
+    assert str(study).count("off: restart_period=1 uses no differences") == str(study).count("uses no diff") == 1
+    notes = [str(run.facts["notes"]) for run in study.runs]
+    assert ["no differences are used" in text for text in notes] == [True, True, False, False]

@@ -41,7 +41,13 @@ def is_judged(p: Prepared) -> bool:
 
 
 def constant_scores(p: Prepared) -> dict[str, float]:
-    """Return the test scores of the training records' largest class, or of their mean. All ranks call this."""
+    """Return the test score of the training records' largest class, or of their mean. All ranks call this.
+
+    A private run takes the constant from the test records, so that it reveals nothing of the training records.
+    """
+    is_private = p.setting.privacy is not None
+    if not (is_judged(p) or (is_private and not p.scenario.is_tuning and fitted_of(p.problem, is_private=False))):
+        return {}
     problem: Any = smooth_part(p.problem)
     data, outputs = problem.data, problem.described_outputs()
     is_classifier = bool(data.classes) and outputs.classes is not None and not data.has_ignored_class
@@ -59,11 +65,13 @@ def constant_scores(p: Prepared) -> dict[str, float]:
             return data.holding.total(sums(data.labels[:0], centre), lambda k: sums(data.labels[lists[k]], centre))
         return sums(data.labels[RecordLists.of(lists).records], centre)
 
-    training = of_nodes(problem.parts)
-    mean = 0.0 if is_classifier else training[1] / training[0]
-    tests = of_nodes(data.own_tests, mean) if data.held_out is None else sums(data.held_out.labels, mean)
+    def of_tests(centre: float = 0.0) -> NDArray[np.float64]:
+        return of_nodes(data.own_tests, centre) if data.held_out is None else sums(data.held_out.labels, centre)
+
+    fitted = of_tests() if is_private else of_nodes(problem.parts)
+    tests = of_tests(0.0 if is_classifier else fitted[1] / fitted[0])
     if is_classifier:
-        return {"test_accuracy": float(tests[training.argmax()] / tests.sum())}
+        return {"test_accuracy": float(tests[fitted.argmax()] / tests.sum())}
     return {"test_loss": float(tests[2] / tests[0])}
 
 
