@@ -25,9 +25,9 @@ KEYS = """This page describes the sections of a [scenario](scenarios.md) whose k
 `kind`. A default of "not set" means that you can omit the key.
 
 Other pages describe the kinds of [algorithms](../algorithms/README.md), [problems](problem.md), [data](data.md),
-[partitions](partition.md), [models](model.md), [composite terms](composite.md), [compressors](compressor.md),
-[robust means](robust.md) and [topologies](topology.md). `fedsim list SECTION KIND` prints the same on the command
-line."""
+[partitions](partition.md), [losses](loss.md), [models](model.md), [composite terms](composite.md),
+[compressors](compressor.md), [robust means](robust.md) and [topologies](topology.md). `fedsim list SECTION KIND` prints
+the same on the command line."""
 FORMS = """Speeds and latencies can differ between the nodes. In addition to a number or a list with one number for each
 node, the keys {keys} accept the following sections."""
 COLUMNS = """fedsim records these columns. Counts are cumulative, and summed over all nodes. Every count is also
@@ -47,6 +47,12 @@ compressor Q. In the formulas, `d` is the number of compressed numbers:
 
 - `delta`, if Q is contractive: `E ||v - Q(v)||^2 <= (1 - delta) ||v||^2`. Larger is better.
 - `omega`, if Q is unbiased: `E Q(v) = v` and `E ||v - Q(v)||^2 <= omega ||v||^2`. Smaller is better."""
+LOSSES = """Values of `problem.loss.kind`, for `problem.kind: linear`. z is the prediction `a'x` of a record, and y its label.
+Two classes have the labels -1 and +1. You can also [write a loss](../guide/custom-problems.md#a-loss).
+
+Each loss has its own scale. To choose one, or a key such as `delta`, compare a score like `validation_mae`, and not
+`loss`. No loss has dual gradients, and one with a kink has no Hessian products. Above 1,000 features, the optimum needs
+`l2`. With a composite term, it needs L and a positive mu."""
 TOPOLOGIES = """Values of `topology.kind`, with their keys. All kinds also have the optional keys `name`, `order` and
 `spanning_tree`, which are [those of graph files](keys.md#topology-from-a-file).
 
@@ -59,6 +65,7 @@ SECTIONS = {
         "Partitions",
         "Values of `problem.partition.kind`. The partition decides which node has which records.",
     ),
+    "loss": ("Losses", LOSSES),
     "model": (
         "Models",
         "Values of `problem.model`, for `problem.kind: module`. Keys without a dot belong to `problem.arguments`.",

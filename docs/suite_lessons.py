@@ -15,13 +15,25 @@ ADVICE = [
         "epsilon",
     ),
     ("The same for a non-convex problem", "private D-SGD with a decaying step; DIFF2 ties", "private"),
-    ("The same with few or many records for each parameter", "private D-SGD with a decaying step; DIFF2 ties", "records"),
+    (
+        "The same with few or many records for each parameter",
+        "private D-SGD with a decaying step; DIFF2 ties",
+        "records",
+    ),
     ("A classifier is attacked with few queries", "FZooS, which is ahead", "attack"),
     ("Only slow function values are known, with a server", "`fd_sgd` along coordinates", "query-time"),
-    ("Only function values are known, on a graph", "FedZO along coordinates; FZooS may save queries, but sends far more bytes", "black-box"),
+    (
+        "Only function values are known, on a graph",
+        "FedZO along coordinates; FZooS may save queries, but sends far more bytes",
+        "black-box",
+    ),
     ("A training must balance its experts", "a bias or an auxiliary loss; both need a tuned strength", "bias-or-loss"),
     ("Hosts balance their experts", "a global sum, or else gossip on a well-connected graph", "experts"),
-    ("The same if the latency limits their steps", "gossip on a ring, which loses some score on many hosts", "experts-seconds"),
+    (
+        "The same if the latency limits their steps",
+        "gossip on a ring, which loses some score on many hosts",
+        "experts-seconds",
+    ),
     ("The problem is ill-conditioned, and messages are expensive", "LED, OPAPC or the continuized method", "quadratic"),
     ("Gradients are expensive", "OPAPC", "logistic"),
     (
@@ -29,7 +41,11 @@ ADVICE = [
         "exact diffusion, NIDS, or the continuized method if local problems are cheap",
         "barbell",
     ),
-    ("The same, with an asynchronous method", "SDP rates, with the continuized method if local problems are cheap, and otherwise with DADAO", "barbell-sdp"),
+    (
+        "The same, with an asynchronous method",
+        "SDP rates, with the continuized method if local problems are cheap, and otherwise with DADAO",
+        "barbell-sdp",
+    ),
     ("The objective has an l1 term, and bytes are expensive", "compressed DProxSGT, which is ahead by 15 %", "sparse"),
     (
         "A neural network is trained on a graph, with few bytes",

@@ -87,6 +87,9 @@ def _case(topology: Section, problem: Section, algorithm: Section, **sections: S
 CASES: dict[str, Section | list[Section]] = {
     "dadao": _case(GRID, RIDGE, {"kind": "dadao"}),
     "dadao, optimal rates": _case(GEOMETRIC, LOGISTIC, {"kind": "dadao"}, rates={"kind": "sdp"}),
+    "dadao, huber": _case(
+        RING, {**RIDGE, "kind": "linear", "loss": {"kind": "huber", "delta": 0.7}}, {"kind": "dadao"}
+    ),
     "a2cid2": _case(RING, LOGISTIC, {"kind": "a2cid2", "step": 0.05, "momentum": 0.5, "batch": EPOCH}),
     "gossip_sgd": _case(GEOMETRIC, NETWORK, {"kind": "gossip_sgd", "step": 0.05, "batch": FEW}),
     "asy_sonata": _case(ONE_WAY, RIDGE, {"kind": "asy_sonata", "eta": 0.03}),
@@ -103,6 +106,7 @@ CASES: dict[str, Section | list[Section]] = {
         {**NETWORK, "composite": {"kind": "l1", "weight": 1e-3}},
         {"kind": "dproxsgt", "eta": 0.1, "batch": EPOCH},
     ),
+    "dproxsgt, hinge": _case(RING, {**LOGISTIC, "kind": "linear", "loss": "hinge"}, {"kind": "dproxsgt", "eta": 0.1}),
     "cdproxsgt": _case(
         GRID,
         {**QUADRATIC, "composite": {"kind": "group_lasso", "weight": 0.2, "size": 2}},
@@ -233,6 +237,12 @@ CASES: dict[str, Section | list[Section]] = {
     "zo_rank_sgd": _case(SERVER, BLACK_BOX, {"kind": "zo_rank_sgd", "eta": 0.05, "mu": 0.01, "m": 4, "k": 2}),
     "decomfl": _case(SERVER, LOGISTIC, {"kind": "decomfl", "eta": 0.05, "mu": 0.01, "participants": 2}),
     "diff2_gd": _case(SERVER, LOGISTIC, {"kind": "diff2_gd", **CORRECTED}, privacy=PRIVATE),
+    "diff2_gd, squared sigmoid": _case(
+        SERVER,
+        {**LOGISTIC, "kind": "linear", "loss": "squared_sigmoid"},
+        {"kind": "diff2_gd", **CORRECTED},
+        privacy=PRIVATE,
+    ),
     "diff2_bvr_l_sgd": _case(
         SERVER,
         LOGISTIC,

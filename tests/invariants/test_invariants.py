@@ -41,6 +41,11 @@ PROBLEMS = {
     "ridge by samples": {"kind": "ridge", "l2": 0.1, "weights": "samples", "data": NUMBERS, "partition": SIZES},
     "logistic": {"kind": "logistic", "l2": 0.1, "data": CLASSES, "partition": SIZES},
     "nonconvex logistic": {"kind": "nonconvex_logistic", "penalty": 0.1, "data": CLASSES, "partition": SIZES},
+    **{
+        loss: {"kind": "linear", "loss": loss, "l2": 0.1, "data": data, "partition": SIZES}
+        for data, losses in ((NUMBERS, ("huber", "quantile")), (CLASSES, ("squared_hinge", "squared_sigmoid", "hinge")))
+        for loss in losses
+    },
     "multinomial": {"kind": "multinomial", "l2": 0.1, "data": {**CLASSES, "classes": 4}, "partition": SIZES},
     "quadratic": {"kind": "quadratic", "dim": 7},
     "diagonal quadratic": {"kind": "quadratic", "dim": 7, "shape": "diagonal"},

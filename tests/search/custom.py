@@ -1,8 +1,12 @@
 """The custom code that scenarios of the search name: a network, and a function for each key that takes one."""
 
+import math
+
 import numpy as np
 import torch
 from torch import nn
+
+import fedsim
 
 
 class Layers(nn.Module):
@@ -92,3 +96,9 @@ def rank(points, node):
 def capped(x):
     """Project onto the points whose coordinates are at most 0.6."""
     return np.minimum(x, 0.6)
+
+
+@fedsim.linear_loss(curvature=(-0.125, 1))
+def cauchy(z, y, c=1.0):
+    u = ((z - y) / c) ** 2
+    return c * c / 2 * math.log1p(u), (z - y) / (1 + u), (1 - u) / (1 + u) ** 2

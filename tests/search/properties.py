@@ -33,7 +33,7 @@ from fedsim.study.check import describe
 from fedsim.study.single_run import run_one
 from fedsim.study.variants import map_variants
 
-LINEAR = ("least_squares", "ridge", "logistic", "nonconvex_logistic", "multinomial")
+LINEAR = ("least_squares", "ridge", "logistic", "nonconvex_logistic", "linear", "multinomial")
 SEEN = Counter()  # outcomes of all examples so far
 _BUILT = {}  # graphs and problems of plain scenarios
 

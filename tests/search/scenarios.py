@@ -185,6 +185,8 @@ def numbers(schema):
 def values(schema, name=""):
     """Return a strategy for the values of a key. It is empty if the schema does not say what they are."""
     last = name.rpartition(".")[2]
+    if schema.get("$ref") == "#/$defs/loss":  # The entry in `VALUES` is the loss of a network.
+        return _defined("loss") | st.just({"kind": f"{CUSTOM}:cauchy", "c": 0.7})
     if name not in VALUES and last in NOT_DRAWN and "enum" not in schema:
         return st.nothing()
     if name in VALUES or (last in VALUES and (last != "size" or "minimum" not in schema)):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -11,11 +13,11 @@ from numpy.typing import NDArray
 from fedsim.api.problem import smooth_part
 from fedsim.data.files import Arrays, FileSource
 from fedsim.data.record_lists import RecordLists
-from fedsim.problems.parameters import NonconvexLogisticParameters
+from fedsim.problems.analytic.compiled import RecordsProblem
 from fedsim.results.advice import Finding, rounded
 from fedsim.results.preparation_file import fitted_of
 from fedsim.runtime.advice import methods
-from fedsim.runtime.advice.tables import CURVATURES, options_of
+from fedsim.runtime.advice.tables import linear_model_of, options_of
 
 if TYPE_CHECKING:
     import torch
@@ -41,9 +43,10 @@ def is_judged(p: Prepared) -> bool:
 
 
 def constant_scores(p: Prepared) -> dict[str, float]:
-    """Return the test score of the training records' largest class, or of their mean. All ranks call this.
+    """Return the test score of the constant that is best on the training records, if it is known. All ranks call this.
 
-    A private run takes the constant from the test records, so that it reveals nothing of the training records.
+    It is the largest class, the mean for a squared error, and otherwise the minimiser of the problem's own loss. A
+    private run takes the constant from the test records, so that it reveals nothing of the training records.
     """
     is_private = p.setting.privacy is not None
     if not (is_judged(p) or (is_private and not p.scenario.is_tuning and fitted_of(p.problem, is_private=False))):
@@ -51,28 +54,34 @@ def constant_scores(p: Prepared) -> dict[str, float]:
     problem: Any = smooth_part(p.problem)
     data, outputs = problem.data, problem.described_outputs()
     is_classifier = bool(data.classes) and outputs.classes is not None and not data.has_ignored_class
-    is_regression = outputs.has_squared_loss and not data.classes
-    if not data.tests or data.labels.ndim > 1 or not (is_classifier or is_regression):
+    if not data.tests or data.labels.ndim > 1 or (data.classes and not is_classifier):
         return {}
 
-    def sums(labels: NDArray[Any], centre: float) -> NDArray[np.float64]:
-        if is_classifier:
-            return np.bincount(labels, minlength=len(data.classes)).astype(np.float64)
-        return np.array([len(labels), labels.sum(), np.square(labels - centre).sum()])
+    def mean(total_of: Callable[[NDArray[Any]], Any], on_tests: bool = is_private) -> NDArray[np.float64]:
+        """Return the mean over records of a quantity, for which `total_of(labels)` adds up some of them."""
 
-    def of_nodes(lists: Any, centre: float = 0.0) -> NDArray[np.float64]:
-        if data.holding:
-            return data.holding.total(sums(data.labels[:0], centre), lambda k: sums(data.labels[lists[k]], centre))
-        return sums(data.labels[RecordLists.of(lists).records], centre)
+        def sums(labels: NDArray[Any]) -> NDArray[np.float64]:
+            return np.append(total_of(labels), float(len(labels)))
 
-    def of_tests(centre: float = 0.0) -> NDArray[np.float64]:
-        return of_nodes(data.own_tests, centre) if data.held_out is None else sums(data.held_out.labels, centre)
+        lists = data.own_tests if on_tests else problem.parts
+        if on_tests and data.held_out is not None:
+            total = sums(data.held_out.labels)
+        elif data.holding:
+            total = data.holding.total(sums(data.labels[:0]), lambda k: sums(data.labels[lists[k]]))
+        else:
+            total = sums(data.labels[RecordLists.of(lists).records])
+        return total[:-1] / total[-1]
 
-    fitted = of_tests() if is_private else of_nodes(problem.parts)
-    tests = of_tests(0.0 if is_classifier else fitted[1] / fitted[0])
     if is_classifier:
-        return {"test_accuracy": float(tests[fitted.argmax()] / tests.sum())}
-    return {"test_loss": float(tests[2] / tests[0])}
+        counts = partial(np.bincount, minlength=len(data.classes))
+        return {"test_accuracy": float(mean(counts, on_tests=True)[mean(counts).argmax()])}
+    if outputs.has_squared_loss:
+        (centre,) = mean(np.sum)
+        return {"test_loss": float(mean(lambda y: np.square(y - centre).sum(), on_tests=True)[0])}
+    best = problem._best_constant(mean=mean) if isinstance(problem, RecordsProblem) else None
+    if best is None:
+        return {}
+    return {"test_loss": float(mean(lambda y: problem._losses_of_constant(best, y).sum(), on_tests=True)[0])}
 
 
 class Approach:
@@ -88,8 +97,8 @@ class Approach:
 
     @staticmethod
     def applies_to(p: Prepared) -> bool:
-        kind = type(options_of(p))
-        is_convex = kind in CURVATURES and kind is not NonconvexLogisticParameters and not p.problem.weak_convexity
+        linear = linear_model_of(p)
+        is_convex = linear is not None and linear._is_convex and not p.problem.weak_convexity
         is_single = not (p.scenario.variant or p.scenario.cell)
         has_one_goal = p.kind.has_models and not p.has_personal_models and p.setting.adversary is None
         # Over an imperfect channel, neither a larger step nor a longer run need reach the optimum.
