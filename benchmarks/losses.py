@@ -14,7 +14,7 @@ import warnings
 import fedsim
 
 PRIVACY = {"epsilon": 3, "delta": 1e-5, "trust": "local"}
-DIFF2 = {"kind": "diff2_gossip", "eta": 0.1, "restart_period": 5, "clip_grad": 1, "clip_diff": 1}
+DIFF2 = {"kind": "diff2_gossip", "eta": 0.1, "restart_period": 7, "clip_grad": 1, "clip_diff": 1}
 # The sections of each method, and its horizon times the number of nodes.
 METHODS = {
     "DProxSGT": ({"algorithm": {"kind": "dproxsgt", "eta": 0.1}}, 100_000),
