@@ -76,7 +76,14 @@ class MissingModel(InputError):
 
 
 class RunError(FedsimError):
-    """The run has started and then failed (exit code 1)."""
+    """The run has started and then failed (exit code 1).
+
+    Attributes:
+        result: if runs have diverged, or the other runs of a study have ended, the observations so far, as
+            `fedsim.load` returns them. They can be plotted.
+    """
+
+    result: Any = None
 
 
 class BrokenRule(RunError):
@@ -87,11 +94,9 @@ class Diverged(RunError):
     """The run diverges: its state is infinite, nan or extremely large. The message says when and where that began.
 
     Attributes:
-        result: the run or study with its observations so far, as `fedsim.load` returns it. It can be plotted.
         facts: the totals and the other entries of `run.json` at the divergence, if the run has continued beyond it.
     """
 
-    result: Any = None
     facts: dict[str, Any] | None = None
 
 
@@ -101,6 +106,22 @@ class DivergedAlone(Diverged):
 
 class FedsimWarning(UserWarning):
     """Class of all warnings of fedsim, by which `warnings.filterwarnings` can select them."""
+
+
+class Coded(str):
+    """A note or a mistake with a code. Logic reads the code, so that the words can change."""
+
+    code: str
+
+    def __new__(cls, text: str, code: str = "") -> Self:
+        coded = super().__new__(cls, text)
+        coded.code = code
+        return coded
+
+
+def code_of(text: str) -> str:
+    """Return the code of a note or a mistake, or an empty text."""
+    return text.code if isinstance(text, Coded) else ""
 
 
 def folder_of(error: BaseException) -> Path | None:

@@ -12,7 +12,6 @@ from fedsim.errors import InputError
 
 WholeRounds = Annotated[int, Field(ge=0, le=10**9)]
 # A part of a run's note, by which comparisons recognise it.
-ON_OTHER_MESSAGES = "does not send its paper's messages, so faults may affect the published method differently"
 
 
 @dataclass(frozen=True)

@@ -1,37 +1,41 @@
-"""Shows a progress bar if a terminal is attached."""
+"""Shows a progress bar if a terminal is attached, and otherwise writes a line of progress every minute."""
 
 from __future__ import annotations
 
 import math
+import os
 import sys
+import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 from fedsim.cli.compilation import compilation_explained, write_to_stderr
+from fedsim.cli.job import is_rank_zero
 from fedsim.columns import column_of
-from fedsim.errors import shell_word
+from fedsim.errors import printable, shell_word
 from fedsim.system.debuggers import before_debugging
 
 if TYPE_CHECKING:
     from fedsim.runtime.play import Progress
 
+LOG_SECONDS = 60.0  # between two lines of progress without a terminal
 MAX_METRICS = 4  # metrics that fit on a line
 _MIN_SECONDS_FOR_SPEED = 1e-3  # wall time of a run above which its speed is shown
 
 
 @contextmanager
 def run_progress_display(wanted: bool, silent: bool = False) -> Iterator[Progress | None]:
-    """Yield a callback that shows progress, speed, virtual time and the latest metrics, or None without a terminal.
+    """Yield a callback that shows progress, speed, virtual time and the latest metrics, or None.
 
     Args:
-        wanted: whether to show a progress bar.
+        wanted: whether to show the progress.
         silent: whether to hide the message that numerical code is being compiled, too.
     """
     if not (wanted and sys.stderr.isatty()):
-        with _announcing_compilation(silent):
-            yield None
+        with _without_terminal(wanted, silent) as log:
+            yield log
         return
     display = _RunDisplay()
     with display.bar, before_debugging(display.bar.stop), compilation_explained(display.explain_compilation):
@@ -77,19 +81,13 @@ class _RunDisplay:
 def sweep_progress_display(wanted: bool, silent: bool = False) -> Iterator[Progress | None]:
     """Yield a callback that shows the runs of a sweep, and its best points of the grid (cells).
 
-    Without a terminal, it prints lines.
-
     Args:
         wanted: whether to show the progress. Otherwise, None is yielded.
         silent: whether to hide the message that numerical code is being compiled, too.
     """
-    if not wanted:
-        with _announcing_compilation(silent):
-            yield None
-        return
-    if not sys.stderr.isatty():
-        with _announcing_compilation(silent):
-            yield _sweep_progress_logger()
+    if not (wanted and sys.stderr.isatty()):
+        with _without_terminal(wanted, silent) as log:
+            yield log
         return
     display = _SweepDisplay()
     with display.live, before_debugging(display.live.stop), compilation_explained(write_to_stderr):
@@ -97,10 +95,16 @@ def sweep_progress_display(wanted: bool, silent: bool = False) -> Iterator[Progr
 
 
 @contextmanager
-def _announcing_compilation(silent: bool) -> Iterator[None]:
-    """Write a line to stderr when numerical code is being compiled, unless `silent`."""
-    with compilation_explained(None if silent else write_to_stderr):
-        yield
+def _without_terminal(wanted: bool, silent: bool) -> Iterator[Progress | None]:
+    """Yield a callback for a log, if it is `wanted`. Unless `silent`, a line says when numerical code is compiled."""
+    log = _Log()
+    if wanted:
+        threading.Thread(target=log.write_lines, daemon=True).start()
+    try:
+        with compilation_explained(None if silent else write_to_stderr):
+            yield log if wanted else None
+    finally:
+        log.has_ended.set()
 
 
 class _SweepDisplay:
@@ -151,27 +155,39 @@ class _SweepDisplay:
         return [Text(), table(["variant", "best so far", status["metric"]], lines, n_text_columns=2)]
 
 
-def _sweep_progress_logger(pause: float = 30.0) -> Progress:
-    """Return a callback that logs a sweep's progress and remaining time, at most once in `pause` seconds."""
-    start_time = last_printed = time.perf_counter()
-    n_ended_at_start: float | None = None
+class _Log:
+    """Keeps the latest progress, and writes it at regular times. That needs a thread, since a run may take hours."""
 
-    def print_progress(_name: str, n_ended: float, n_runs: float, status: dict[str, Any]) -> None:
-        """Print how many runs have ended and how long the others will take, unless the last line is too recent."""
-        nonlocal last_printed, n_ended_at_start
-        if n_ended_at_start is None:
-            n_ended_at_start = n_ended  # Runs that had ended before the first call do not count for the speed.
-        now = time.perf_counter()
-        if now - last_printed < pause:
-            return
-        n_timed_runs = max(n_ended - n_ended_at_start, 1)
-        seconds_left = (now - start_time) * (n_runs - n_ended) / n_timed_runs
-        best = _best_values_text(status)
-        line = f"{_ended_runs_text(n_ended, n_runs, status)}; about {seconds_left:.0f} s left{best}"
-        print(line, file=sys.stderr, flush=True)
-        last_printed = now
+    def __init__(self) -> None:
+        self.has_ended = threading.Event()
+        self._latest: tuple[str, float, float, dict[str, Any]] | None = None
+        # Runs that had ended before the first call do not count for the speed.
+        self._first = 0.0, 0.0  # the time, and the number of ended runs
 
-    return print_progress
+    def __call__(self, name: str, now: float, total: float, row: dict[str, Any]) -> None:
+        """Keep the progress of a run or a sweep, as in `_RunDisplay.draw`."""
+        if self._latest is None:
+            self._first = time.perf_counter(), now
+        self._latest = name, now, total, dict(row)
+
+    def write_lines(self) -> None:
+        """Write a line after each `LOG_SECONDS`, until the command has ended."""
+        while not self.has_ended.wait(LOG_SECONDS):
+            if is_rank_zero():
+                # This bypasses the lock of `sys.stderr`, which a worker would inherit if it were forked meanwhile.
+                with suppress(OSError):
+                    os.write(2, printable(f"progress {self._line()}\n").encode(errors="replace"))
+
+    def _line(self) -> str:
+        if self._latest is None:
+            return "there is no result yet"
+        name, now, total, row = self._latest
+        if "failed" not in row:
+            share = f" ({now / total:.0%})" if 0 < total < math.inf else ""
+            return f"{name}{share}: {_observation_text(now, row)}"
+        start_time, n_ended_at_start = self._first
+        seconds_left = (time.perf_counter() - start_time) * (total - now) / max(now - n_ended_at_start, 1)
+        return f"{_ended_runs_text(now, total, row)}; about {seconds_left:.0f} s left{_best_values_text(row)}"
 
 
 def _best_values_text(status: dict[str, Any]) -> str:

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.components.declared_keys import annotations_of, dataclasses_in, fields_by_key, kinds_of
 from fedsim.components.parse import is_number
-from fedsim.errors import InputError, Mistake, did_you_mean, quoted
+from fedsim.errors import Coded, InputError, Mistake, code_of, did_you_mean, quoted
 
 if TYPE_CHECKING:
     from pydantic import ValidationError
 
 Key = tuple[str, ...]
-MISSING = "this key is missing"
+MISSING = Coded("this key is missing", "missing")
 HINT_BY_OBSOLETE_KEY = {
     "decay": "; use a schedule as step size instead: eta: {kind: inverse, from: 0.1, offset: 10, power: 0.5}",
     "tracker": "; it is called order: atc (was mixed), semi_atc (was pre_mix) or diging",
@@ -48,7 +48,7 @@ def mistakes_in(error: ValidationError, cls: type, given: Any, at: Key) -> list[
             if text not in texts:
                 texts.append(text)
     # A key that allows several types may have a message for each of them.
-    return [(path, "; or ".join(texts)) for path, texts in texts_by_path.items()]
+    return [(path, Coded("; or ".join(texts), code_of(texts[0]))) for path, texts in texts_by_path.items()]
 
 
 def _errors_of_closest_types(items: Sequence[Mapping[str, Any]], given: Any) -> list[Mapping[str, Any]]:
@@ -129,7 +129,7 @@ def _translated(item: Mapping[str, Any], path: Key, cls: type) -> Sequence[Mista
         else:
             kind = str(item["ctx"]["tag"])
             complaint = f"{kind!r} is not known{did_you_mean(kind, known)}"
-        return [(("kind",), f"{complaint}; known: {', '.join(known)}")]
+        return [(("kind",), Coded(f"{complaint}; known: {', '.join(known)}", code_of(complaint)))]
 
     if error_type == "missing":
         text = MISSING
@@ -150,7 +150,7 @@ def _unknown_key(key: str, location: tuple[Any, ...], cls: type) -> str:
     sections = _dataclasses_at(cls, location[:-1])
     known = list(dict.fromkeys(name for section in sections for name in fields_by_key(section)))
     hint = HINT_BY_OBSOLETE_KEY.get(key) or did_you_mean(key, known)
-    return f"unknown key{hint}; known: {', '.join(known) or 'none'}"
+    return Coded(f"unknown key{hint}; known: {', '.join(known) or 'none'}", "unknown key")
 
 
 def _example_section(value: Any, path: Key, classes: list[type]) -> str:

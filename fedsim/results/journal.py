@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from fedsim.errors import InputError
 from fedsim.files import unwritable
 from fedsim.results.folder import RUN, RunFolder
+from fedsim.results.note_codes import with_note_codes
 from fedsim.results.recorder import Recorder, metrics_hash, read_metrics
 from fedsim.system.locks import holding
 
@@ -101,10 +102,11 @@ class Journal:
         The caller has set the status in `facts` to "running".
         """
         self._version_and_parameters = {"version": facts["versions"]["fedsim"], "parameters": facts["parameters"]}
+        facts = with_note_codes(facts)
         with self._reporting_write_errors():
             self._recorder = Recorder(self._files.path, keep=rows, is_in_memory=self.is_in_table)
             if self.is_in_table:
-                self._facts_at_start = dict(facts)
+                self._facts_at_start = facts
             else:
                 self._files.write_run(facts)
 
@@ -161,7 +163,7 @@ class Journal:
         """
         with self._status_lock:
             if not self._ended:
-                self._files.write_run(facts)
+                self._files.write_run(with_note_codes(facts))
 
     def end(self, facts: dict[str, Any]) -> None:
         """Close the metrics and write how the run ended."""
@@ -173,7 +175,7 @@ class Journal:
                     self._recorder.close()
                     facts = {**facts, **metrics_hash(self._files.path)}
             finally:
-                self._write_final_status(facts)
+                self._write_final_status(with_note_codes(facts))
 
     def _write_final_status(self, facts: dict[str, Any]) -> None:
         """Write the last `run.json`, remove the default checkpoints of a finished run, and unlock the folder."""

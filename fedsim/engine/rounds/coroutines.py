@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from fedsim.engine.bounds import Spent
 from fedsim.engine.states import deduplicate_shared_fields, shallow_copy
 from fedsim.engine.streams import RoundDraws, Streams
-from fedsim.errors import InputError, RunError
+from fedsim.errors import BrokenRule, InputError
 
 if TYPE_CHECKING:
     from fedsim.api.algorithm import SyncAlgorithm
@@ -169,13 +169,13 @@ def drive(blocks: Sequence[Block], network: LocalNetwork | Player, on_result: On
         if budget_ends:
             if len(budget_ends) == len(blocks):
                 raise budget_ends[0]
-            raise RunError(
+            raise BrokenRule(
                 f"blocks disagree: the budget ended for only {len(budget_ends)} of {len(blocks)}. {SAME_FLOW}"
             )
         if not requests:
             return results
         if results:
-            raise RunError(
+            raise BrokenRule(
                 f"blocks disagree: {len(results)} of {len(blocks)} finished while others still made requests."
                 f" {SAME_FLOW}"
             )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from fedsim.scenario.grid import UNSETTLED_CAVEAT
+from fedsim.scenario.grid import UNSETTLED
 from fedsim.scenario.selection import DEFAULT_TRIALS
 from fedsim.scenario.stored_baselines import ON_STORED_VALUES
 from fedsim.scenario.tunings import ADVISED_SEEDS
@@ -18,7 +18,7 @@ EDGE_MARK = "\N{DAGGER}"
 def grid_edges_by_variant(result: Result | StudyResult) -> dict[str, list[str]]:
     """Return the tuned variants whose selected cell is at an edge of the grid, with a description of the edges.
 
-    A search that had not settled counts too. Its list then contains the text `UNSETTLED_CAVEAT`.
+    A search that had not settled counts too. Its list then contains the code `UNSETTLED`.
     """
     choices: list[dict[str, Any]] = result.facts.get("select", {}).get("choices", [])
     return {choice["variant"]: choice["edges"] for choice in choices if choice["edges"]}
@@ -53,7 +53,7 @@ def edge_notes(result: Result | StudyResult) -> list[str]:
         if doubt.edges:
             notes.append(f"{EDGE_MARK} {label}: {', '.join(doubt.edges)} of its {space}; the best may lie beyond")
     for advice, labels in unsettled_by_advice.items():
-        notes.append(f"{EDGE_MARK} {', '.join(labels)}: {UNSETTLED_CAVEAT}; {advice}")
+        notes.append(f"{EDGE_MARK} {', '.join(labels)}: the search had not settled; {advice}")
     return notes
 
 
@@ -89,8 +89,8 @@ def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[st
         reported_as = None if run is None else run.facts.get("reported_as")
         method = reported_as["method"] if reported_as else variant
         panel_title = reported_as["value"] if reported_as else ""
-        # Each reason describes an edge of the grid, except for the fixed text that marks an unsettled search.
-        edges = tuple(reason for reason in reasons if reason != UNSETTLED_CAVEAT)
+        # Each reason describes an edge of the grid, except for the code that marks an unsettled search.
+        edges = tuple(reason for reason in reasons if reason != UNSETTLED)
         advice = "more select.trials may find better values"
         if variant in stored:
             advice = "better values than the stored ones may exist"
@@ -99,7 +99,7 @@ def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[st
                 f"select.seeds: {ADVISED_SEEDS}" if len(select["seeds"]) < ADVISED_SEEDS else "a higher select.seeds"
             )
             advice = f"with noise, {seeds} helps, but more than {DEFAULT_TRIALS} select.trials do not"
-        doubt = _TuningDoubt(method, edges, UNSETTLED_CAVEAT in reasons, advice)
+        doubt = _TuningDoubt(method, edges, UNSETTLED in reasons, advice)
         panel_titles.setdefault(doubt, []).append(panel_title)
     return panel_titles
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
 from fedsim.results.comparison.caveats import stored_baselines
-from fedsim.scenario.grid import UNSETTLED_CAVEAT
+from fedsim.scenario.grid import UNSETTLED
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
@@ -80,5 +80,5 @@ def _of_earlier_version(result: Result | StudyResult, choice: Mapping[str, Any])
         return FIXED
     several_numbers = sum(type(value) in (int, float) for value in cell.values()) > 1
     if sweep.get("open"):
-        return Tuned(by_search=True, several_numbers=several_numbers, unsettled=UNSETTLED_CAVEAT in choice["edges"])
+        return Tuned(by_search=True, several_numbers=several_numbers, unsettled=UNSETTLED in choice["edges"])
     return Tuned(within="ranges" if result.facts["select"].get("trials") else "grids", several_numbers=several_numbers)

@@ -10,7 +10,7 @@ import traceback
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from fedsim.errors import Diverged, FedsimError, InputError, Unavailable
+from fedsim.errors import Diverged, FedsimError, InputError, Unavailable, own_line
 from fedsim.results.folder import RunFolder
 from fedsim.scenario.validate import TOO_LARGE_PHRASES
 
@@ -58,6 +58,10 @@ def note_failure(folder: Path, error: Exception) -> None:
         was_refused = isinstance(error, InputError) and never_started
         # The machine is not to blame, so the study accepts the failure as the result of this run (`is_result`).
         facts |= {"status": "failed", "error": error_text, "is_result": True, "refused": was_refused}
+        if not (was_refused or isinstance(error, Diverged)):
+            # Messages may quote values, so the class and the place identify an exception.
+            facts["exception"] = f"{type(error).__name__} in {own_line(error)}"
+            facts["error"] += f" ({own_line(error)})" if is_unexpected else ""
     if is_unexpected:
         facts["traceback"] = traceback.format_exception(error)
     files.write_run(facts)

@@ -23,10 +23,11 @@ from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tuning import score_at, score_of
 from fedsim.results.folder import read_facts, to_json, write_facts
 from fedsim.results.result import Result
-from fedsim.scenario.grid import Axes, Axis, Cell, Range
+from fedsim.scenario.grid import Axes, Axis, Cell, Range, count_cells
 from fedsim.scenario.load import Study
 from fedsim.study.execution.pending import Until, prune, reopen
 from fedsim.study.rank_agreement import on_root
+from fedsim.study.searches.trial_budget import TrialBudget
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
@@ -82,12 +83,14 @@ def search(
     trials: dict[Tuning, list[Trial]] = {tuning: [] for tuning in study.tunings}
     cells: dict[str | None, list[Cell]] = {variant: [] for variant in study.axes}
     finalists: list[Scenario] = []
-    for n_earlier in range(0, select.trials, select.generation):
+    budgets = {tuning: TrialBudget(select.trials, study.axes[tuning.variant], folder) for tuning in study.tunings}
+
+    while True:
         # Propose the next generation of each tuning that may try more.
         generation: dict[Tuning, list[Trial]] = {}
         for tuning, earlier in trials.items():
             axes = study.axes[tuning.variant]
-            count = min(select.generation, select.n_cells_tried(axes) - n_earlier)
+            count = int(min(select.generation, budgets[tuning].remaining, count_cells(axes) - len(earlier)))
             if count > 0:
                 points = on_root(partial(_cached_proposals, folder, select, axes, earlier, count))
                 generation[tuning] = [Trial(point, _cell_at(point, axes)) for point in points]
@@ -106,6 +109,7 @@ def search(
         study = replace(study, tuning=tuple(run for each in trials.values() for trial in each for run in trial.runs))
         on_root(partial(create_folders, study))
 
+        proposed = generation
         # At each budget of `halving`, all runs pause, and only the best third of each tuning's trials continues.
         for stage, until in enumerate([*select.budgets, None]):
             alive = [trial for of_tuning in generation.values() for trial in of_tuning]
@@ -125,6 +129,9 @@ def search(
             on_root(partial(_apply_to_folders, prune, folder, stopped, until))
             for run in stopped:
                 ended(folder / run.folder)
+        for tuning, new_trials in proposed.items():
+            for trial in new_trials:
+                budgets[tuning].spend(trial.runs)
     return study, finalists
 
 
