@@ -24,7 +24,7 @@ import fedsim
 from fedsim.results.comparison.curves import variants
 from fedsim.results.comparison.origins import origins_of
 from fedsim.results.comparison.standings import judge
-from fedsim.scenario.grid import UNSETTLED_CAVEAT
+from fedsim.scenario.grid import UNSETTLED
 
 N_SEEDS = 5
 N_ASSIGNMENTS = 30
@@ -79,7 +79,7 @@ def false_winners(scenario: dict[str, Any], n_copies: int, folder: Path) -> tupl
     }
     stored = {
         "tuned": {name: tuning["cell"] for name, tuning in tunings.items()},
-        "unsettled": [name for name, tuning in tunings.items() if UNSETTLED_CAVEAT in tuning["edges"]],
+        "unsettled": [name for name, tuning in tunings.items() if UNSETTLED in tuning["edges"]],
     }
     methods = {name: {"algorithm": algorithm} for name in tunings}
     pool = fedsim.run(common, variants=methods, baselines=stored, folder=folder / "b")

@@ -109,7 +109,8 @@ def read_written_yaml(file: Path, text: str | None = None) -> dict[str, Any]:
     """
     text = _read_text(file) if text is None else text
     # Deep nesting crashes the parser in C, and each level needs a mark. Aliases need the checks of `read_yaml`.
-    if sum(map(text.count, "[{-:?,")) < 4000 and "*" not in text:
+    # An alias needs an anchor, whereas `*` alone also occurs in patterns.
+    if sum(map(text.count, "[{-:?,")) < 4000 and not ("*" in text and "&" in text):
         with suppress(Exception):  # `read_yaml` below reports any error with a better message.
             loaded = yaml.load(text, _QuickLoader)
             if isinstance(loaded, dict):

@@ -9,7 +9,7 @@ from support.written_results import study
 import fedsim
 from fedsim.results.comparison.caveats import edge_notes
 from fedsim.results.comparison.tables import as_markdown, lines_of, written
-from fedsim.scenario.grid import UNSETTLED_CAVEAT
+from fedsim.scenario.grid import UNSETTLED
 from fedsim.scenario.stored_baselines import ON_STORED_VALUES
 
 render = MarkdownIt().enable(["table", "strikethrough"]).render
@@ -53,7 +53,7 @@ def test_a_study_shows_its_names_in_all_parts(tmp_path):
 
 def test_stored_baselines_get_no_advice_on_the_tuning(tmp_path):
     """More trials or seeds cannot change stored values."""
-    choices = [{"variant": name, "value": 1.0, "edges": [UNSETTLED_CAVEAT]} for name in ("mine", "nids")]
+    choices = [{"variant": name, "value": 1.0, "edges": [UNSETTLED]} for name in ("mine", "nids")]
     options = {"mine": {}, "nids": {"notes": [ON_STORED_VALUES]}}
     runs = [(name, seed, [9, 5], options[name]) for name in options for seed in range(3)]
     choices.append({"variant": "steady", "value": 2.0, "edges": []})
