@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import Field, fields, is_dataclass
-from functools import lru_cache
 from typing import Any, get_args, get_type_hints
 
 from pydantic.fields import FieldInfo
 
 from fedsim.system.annotations import own_annotations
+from fedsim.system.class_caches import cache_by_class
 
 
-@lru_cache(maxsize=1024)
+@cache_by_class
 def annotations_of(cls: type, include_extras: bool = True) -> dict[str, Any]:
     """Return the evaluated annotations of a class. Evaluating them takes longer than building a component."""
     try:
@@ -48,7 +48,7 @@ def dataclasses_in(hint: Any) -> Iterator[type]:
         yield from dataclasses_in(part)
 
 
-@lru_cache(maxsize=1024)
+@cache_by_class
 def kinds_of(cls: type) -> tuple[str, ...]:
     """Return the kinds that a dataclass accepts, such as `("sgd",)` for the field `kind: Literal["sgd"]`."""
     annotation = annotations_of(cls, include_extras=False).get("kind")

@@ -5,6 +5,7 @@
 const COLOURS = ["#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000", "#882255"];
 const GREY = "#b9c1cc";
 const DASHES = [[], [9, 4], [10, 3, 2, 3], [2, 3]];
+const LEVEL_LABEL = { text_align: "right", x_offset: -4, y_offset: -2, text_font_size: "11px", text_color: "#8b95a4" };
 const MARKERS = ["circle", "square", "triangle", "diamond"];
 // The colours of small to large errors, as in `fedsim plot --graph`.
 const HEAT = [
@@ -129,7 +130,7 @@ function styleAxis(axis, grid, { title, ticks, names }) {
 // Draws layers of the form [glyph, rows, properties]. If the axes are the same, only the rows are replaced, so that the
 // figure keeps its zoom.
 function plot(id, x, y, layers) {
-  const names = ["x", "y", "colour", "fill", "dash", "marker", "size", "width", "tip"];
+  const names = ["x", "y", "colour", "fill", "dash", "marker", "size", "width", "tip", "text"];
   const columns = (rows) => Object.fromEntries(names.map((name) => [name, rows.map((row) => row[name] ?? 0)]));
   const key = JSON.stringify([x, y]);
   const before = state.figures[id];
@@ -154,7 +155,7 @@ function plot(id, x, y, layers) {
   styleAxis(figure.left[0], figure.center[1], y);
   const sources = layers.map(([, rows]) => new Bokeh.ColumnDataSource({ data: columns(rows) }));
   const renderers = layers.map(([glyph, , properties], k) => {
-    const [xs, ys] = glyph === "scatter" ? ["x", "y"] : ["xs", "ys"];
+    const [xs, ys] = ["scatter", "text"].includes(glyph) ? ["x", "y"] : ["xs", "ys"];
     return figure[glyph]({ [xs]: { field: "x" }, [ys]: { field: "y" }, ...properties, source: sources[k] });
   });
   figure.add_tools(new Bokeh.HoverTool({ tooltips: "@tip", renderers: renderers.slice(-1) }));
@@ -183,9 +184,10 @@ function drawCurves() {
   const lines = drawn.filter(isTicked).map(lineOf).reverse();
   const others = drawn.filter((one) => !isTicked(one) && !one.sameAs && one.look >= COLOURS.length).map(lineOf);
   const broken = ticked().flatMap((variant) =>
-    (curveOf(variant)?.broken ?? []).map(([x, y]) => ({
+    (curveOf(variant)?.broken ?? []).map(([x, y], k) => ({
       ...lookOf(variant),
       name: variant.name,
+      hasDiverged: curveOf(variant).diverged[k],
       x: listed(x),
       y: listed(y),
     })),
@@ -222,15 +224,21 @@ function drawCurves() {
   const points = lines.flatMap((line) => line.x.map((_, k) => point(line, k, sizeOf(line, k))));
   const crosses = broken.flatMap((line) => {
     const last = line.y.findLastIndex((value) => value <= y.range[1]);
-    return last < 0 ? [] : [{ ...point(line, last, 13), marker: "x" }];
+    return last < 0 || !line.hasDiverged ? [] : [{ ...point(line, last, 13), marker: "x" }];
   });
-  const level =
-    metric === data.metrics[0] && view().level !== null ? [{ x: x.range, y: [view().level, view().level] }] : [];
-  if (data.budget?.cost === cost) level.push({ x: [data.budget.amount, data.budget.amount], y: y.range });
+  const level = [];
+  if (metric === data.metrics[0] && view().level !== null) {
+    level.push({ x: x.range, y: [view().level, view().level], text: "target" });
+  }
+  if (data.budget?.cost === cost) {
+    level.push({ x: [data.budget.amount, data.budget.amount], y: y.range, text: "budget" });
+  }
+  const levelLabels = level.map((line) => ({ x: line.x[1], y: line.y[0], text: line.text }));
   $("curves").ariaLabel = `${label(metric)} against ${label(cost)}. The table next to it has the final values.`;
   plot("curves", x, y, [
     ["multi_line", others, { line_color: GREY, line_alpha: 0.45 }],
-    ["multi_line", level, { line_color: "#8b95a4", line_dash: "dashed" }],
+    ["multi_line", level, { line_color: "#8b95a4", line_dash: [12, 3, 2, 3, 2, 3] }],
+    ["text", levelLabels, { ...LEVEL_LABEL, text: field("text") }],
     ["patches", bands, { fill_color: field("colour"), fill_alpha: 0.16, line_color: null }],
     ["multi_line", broken, { line_color: field("colour"), line_width: 1.5 }],
     [

@@ -18,7 +18,7 @@ from fedsim.results.comparison import tables
 from fedsim.results.comparison.choices import stated_question
 from fedsim.results.comparison.curves import ALONE, CENTRAL, is_maximised, outcome_summary
 from fedsim.results.comparison.grouping import RunsByVariant, ungrouped
-from fedsim.results.comparison.latex import tabular
+from fedsim.results.comparison.latex import tabular, title_line
 from fedsim.results.comparison.question import SIGNIFICANCE_LEVEL
 from fedsim.results.comparison.tables import Section, lines_of
 from fedsim.results.result import Folder, Result, several
@@ -150,11 +150,13 @@ def written(frame: pd.DataFrame, format: str = "markdown") -> str:
     if len(frame) > MAX_PRINTED_CLIENTS:
         notes = [f"the first {MAX_PRINTED_CLIENTS} of {len(frame)} clients; --format csv has all", *notes]
 
+    title = f"{frame.attrs['metric']} of each client on its own held-out records"
     if format == "latex":
         comments = [f"% {tables.one_line(note)}" for note in notes]
-        return "\n".join([*tabular(Section("", head, rows)), *comments])
-    title = tables.as_markdown(f"{frame.attrs['metric']} of each client on its own held-out records", "**")
-    return "\n".join([title, "", *lines_of(head, rows), "", *map(tables.note_as_markdown, notes)])
+        return "\n".join([title_line(title), *tabular(Section("", head, rows)), *comments])
+    return "\n".join(
+        [tables.as_markdown(title, "**"), "", *lines_of(head, rows), "", *map(tables.note_as_markdown, notes)]
+    )
 
 
 def _cells(client: Any, row: pd.Series, variants: Sequence[str]) -> list[str]:

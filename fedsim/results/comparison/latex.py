@@ -126,6 +126,11 @@ def in_small_font(comment: str, lines: Sequence[str]) -> str:
     return "\n".join([*comments, group_start, *definitions, *lines, "}"])
 
 
+def title_line(text: str) -> str:
+    """Return a paragraph with the question of the next table. A comment would not reach the PDF."""
+    return rf"\par\noindent {escaped(text)}\par\smallskip\noindent"
+
+
 def row_name(name: str) -> str:
     r"""Return the first cell of a row. It is protected from `\\`, which reads a star or a bracket as its argument."""
     text = escaped(name)

@@ -23,7 +23,7 @@ COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#0
 # Neighbouring classes touch each other in stacked bars, so there are more colours for them.
 CLASS_COLOURS = (*COLOURS, "#999999", "#DDCC77", "#332288", "#88CCAA")
 STYLES = ("-", "--", "-.", ":")
-MARKERS = ("o", "s", "^", "D", "v", "P", "X", "*")
+MARKERS = ("o", "s", "^", "D", "v", "P", "<", "*")  # A cross would mean a diverged run.
 OUTSTANDING_LINE = {
     "linewidth": 2.8,
     "marker": "*",

@@ -35,6 +35,8 @@ LOG_AXIS_COST_RATIO = 10  # If costs differ by more than this factor, their axis
 MAX_FULLY_MARKED_POINTS = 12  # largest number of observations with one marker each
 N_MARKERS = 7  # number of markers on lines with more observations
 BLOW_UP_FACTOR = 1e4  # largest growth of a metric, relative to its start, that is shown
+# The line of a target or a budget. References are dashed or dotted, and the lines of variants have markers.
+MARK_STYLE: dict[str, Any] = {"color": "black", "linewidth": 0.6, "linestyle": (0, (9, 2, 1, 2, 1, 2)), "zorder": 1}
 
 
 @dataclass(frozen=True)
@@ -82,8 +84,9 @@ class Panel:
             draw_line(axis, observed(runs), self.metric, self.cost, label_of(name, runs), self.looks[name])
         for line in self.references():
             axis.plot(line.costs, line.values, line.style, color=line.colour, linewidth=1.0, label=line.label)
-        if self.study_question:
-            self._mark_question(axis, self.study_question)
+        for label, value in self.marks().items():
+            draw_mark = axis.axhline if label == "target" else axis.axvline
+            draw_mark(value, label=label, **MARK_STYLE)
         if self.log_metric:
             axis.set_yscale("log")
         if self.log_cost:
@@ -91,13 +94,14 @@ class Panel:
         self._set_cost_ticks(axis)
         axis.grid(True, which="major", alpha=0.25, linewidth=0.6)
 
-    def _mark_question(self, axis: Axes, question: Question) -> None:
-        """Draw a dashed line at the budget or the target, if the panel has its axis."""
-        style: dict[str, Any] = {"color": "0.35", "linewidth": 0.7, "linestyle": (0, (4, 2)), "zorder": 1}
-        if question.budget is not None and question.cost == self.cost:
-            axis.axvline(question.budget, **style)
-        if question.target is not None and question.metric == self.metric:
-            axis.axhline(question.target, **style)
+    def marks(self) -> dict[str, float]:
+        """Return the study's budget or target by its label, if the panel has its axis."""
+        question = self.study_question
+        if question and question.budget is not None and question.cost == self.cost:
+            return {"budget": question.budget}
+        if question and question.target is not None and question.metric == self.metric:
+            return {"target": question.target}
+        return {}
 
     def _use_logarithmic_costs(self, axis: Axes) -> None:
         """Make the axis of the cost logarithmic, and let it begin just before the first observation after the start."""
@@ -247,10 +251,10 @@ def visible_part(run: Result, metric: str, cost: str) -> tuple[NDArray[np.float6
 
 
 def _draw_broken_off(axis: Axes, run: Result, metric: str, cost: str, look: Look) -> None:
-    """Draw a run that diverged or failed, with a cross at its last visible value."""
+    """Draw a run that diverged or failed, with a cross at its last visible value if it diverged."""
     costs, values = visible_part(run, metric, cost)
     axis.plot(costs, values, color=look.colour, linestyle=look.line["linestyle"], linewidth=0.8, alpha=0.6)
-    if len(costs):
+    if len(costs) and run.outcome == "diverged":
         axis.plot(costs[-1:], values[-1:], marker="x", markersize=6, color=look.colour)
 
 
