@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.errors import InputError, printable, quoted
-from fedsim.scenario.general_keys import general_keys
+from fedsim.scenario.general_keys import general_keys, parts_of
 from fedsim.scenario.grid import RANGES, axes_of, distinguishing_titles
 from fedsim.scenario.learning_rate import LR, resolve_lr_key
 from fedsim.scenario.provided_objects import Provided
@@ -110,7 +110,7 @@ def _check_key(key: str, variants: Sequence[Variant], errors: ValidationErrors, 
 
 def _resolved_path(key: str, variant: Variant, base: Path) -> tuple[str, ...]:
     """Return the parts of a dotted key, with the name that the variant's method has for `lr`."""
-    return tuple((resolve_lr_key(key, variant.sections.get("algorithm"), base) or key).split("."))
+    return tuple(parts_of(resolve_lr_key(key, variant.sections.get("algorithm"), base) or key))
 
 
 def _lies_in(path: tuple[str, ...], outer: tuple[str, ...]) -> bool:
@@ -152,10 +152,10 @@ def _values_by_title(key: str, given: Any, variants: Sequence[Variant], base: Pa
         return {printable(str(name)): value for name, value in given.items()}
 
     # `{kind: ring, n: 8}` and `{kind: ring, n: 16}` get the titles `n = 8` and `n = 16`. Equal titles are numbered.
-    last_key = key.rpartition(".")[2]
+    last_key = parts_of(key)[-1]
     all_leaves = [dict(_leaves(last_key, value)) for value in unswept]
     titles = []
-    for leaves, title in zip(all_leaves, distinguishing_titles(all_leaves), strict=True):
+    for leaves, title in zip(all_leaves, distinguishing_titles(all_leaves, are_dotted=False), strict=True):
         first_text = next((leaf for leaf in leaves.values() if isinstance(leaf, str)), last_key)
         title = printable(title or first_text)
         if len(title) > _LONGEST_TITLE:  # It lists data, such as the rates of all edges.
@@ -189,6 +189,8 @@ def _without_swept_keys(key: str, value: Any, variants: Sequence[Variant], base:
 def _without_key(section: Any, key: str) -> Any:
     """Return a copy of a section without a dotted key."""
     outer, _, inner = key.partition(".")
+    if isinstance(section, Mapping) and key in section:  # the name of a column
+        outer, inner = key, ""
     if not isinstance(section, Mapping) or outer not in section:
         return section
     if inner:

@@ -28,6 +28,12 @@ def series_as_data(value: Any) -> Any:
     return {"labels": list(map(str, index.tolist())), "values": values}
 
 
+def series_as_mapping(value: Any) -> Any:
+    """Return a Series as a dictionary by its labels. Any other value stays."""
+    pandas = sys.modules.get("pandas")
+    return value.to_dict() if pandas and isinstance(value, pandas.Series) else value
+
+
 def notes_on_default_index(key: str, given: Any, topology: Topology) -> list[str]:
     """Return a note if a Series is read by position, although its index would name the nodes in another order."""
     values = series_as_data(given)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.errors import InputError, did_you_mean
 from fedsim.results.comparison.caveats import EDGE_MARK, grid_edges_by_variant
 from fedsim.results.comparison.curves import variants
+from fedsim.scenario.general_keys import parts_of
 from fedsim.scenario.grid import distinguishing_titles, value_as_text
 
 if TYPE_CHECKING:
@@ -172,7 +173,7 @@ def settings_under(run: Result, key: str) -> FlatSettings:
         return merged
     value: Any
     for value in (run.settings, run.facts):
-        for part in key.split("."):
+        for part in parts_of(key):
             value = value.get(part) if isinstance(value, Mapping) else None
         if value is not None:
             return {name: leaf for name, leaf in dotted_items({key: value}) if not isinstance(leaf, Mapping)}
