@@ -89,15 +89,12 @@ def _rendered_answer(study_answer: Answer, count: int, width: int) -> tuple[Grou
 
     Each of the answer's `views` compares the variants at one value of a swept key, such as the number of nodes.
     """
-    sentences = study_answer.sentences
-    conclusion = []
-    if len(study_answer.views) > 1:
-        # The question is then a title, so the sentences need not begin with it.
-        conclusion.append(Text(str(study_answer.question)))
-        sentences = [sentence.replace(f"{study_answer.question}: ", "", 1) for sentence in sentences]
-    conclusion += [Text(printable(sentence), "bold") for sentence in (*sentences, *study_answer.changes)]
+    sentences = [*study_answer.sentences, *study_answer.changes]
+    conclusion = [Text(printable(sentence), "bold") for sentence in sentences]
+    # The headings of several views do not say what their cells are.
+    title = Text(str(study_answer.question) if len(study_answer.views) > 1 else "")
     tables, n_shown = _tables_of_answer(study_answer, count, width)
-    return Group(*conclusion, Text(), *tables), [*_notes_below_table(study_answer, n_shown), ""]
+    return Group(*conclusion, title, *tables), [*_notes_below_table(study_answer, n_shown), ""]
 
 
 def _tables_of_answer(study_answer: Answer, count: int, width: int) -> tuple[list[Table], int]:

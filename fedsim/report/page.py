@@ -213,8 +213,8 @@ def _headlines(study_answer: Answer, has_ended: bool, status_sentence: str) -> l
             # The costs lead if the best variants end equally well, or if they are times, and so say who is fastest.
             if verdict.costs and (verdict.is_tie or "seconds" in study_answer.cost):
                 first, second = second, first
-            rest = "; ".join(filter(None, (_with_unicode_signs(second), verdict.others.removeprefix("; "))))
-            headlines.append(_Headline(panel.title, f"{_with_unicode_signs(first)}.", f"{rest}." if rest else ""))
+            rest = ". ".join(filter(None, (second, verdict.others, verdict.caveats)))
+            headlines.append(_Headline(panel.title, f"{first}.", f"{rest}." if rest else ""))
         elif has_ended:
             # The panel has a single variant, or its variants cannot be compared (see `verdicts`).
             headlines.append(_Headline(panel.title, f"{_first_result(study_answer.question, panel.lines)}."))

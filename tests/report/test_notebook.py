@@ -38,6 +38,6 @@ def test_the_tour_shows_a_live_page_an_answer_and_figures(tmp_path, monkeypatch)
     _, (page, update), (answer,), (graph,), (table,), (curve,), _ = shown
     assert page["text/html"].startswith("<iframe")
     assert '"hasEnded": true' in update["application/javascript"]
-    assert "<strong>Final squared distance" in answer["text/html"]
+    assert "<strong>By the final distance" in answer["text/html"]
     assert "communications" in table["text/html"]
     assert "image/png" in graph.keys() & curve.keys()

@@ -110,7 +110,7 @@ def test_a_path_without_such_records_has_no_winner(tmp_path, axes, kind, as_arra
     answer = path(tmp_path, axes, kind, as_arrays)
     (view,) = answer.views
     assert (view.winner, view.ahead) == (None, None)
-    assert answer.sentences == ["Final objective: no winner, because the variants have different penalties."]
+    assert answer.sentences == ["By the final loss, there is no winner, because the variants have different penalties."]
     assert any("problem.data.validation=0.2" in note for note in answer.notes)
     table = fedsim.compare(tmp_path / "path")
     assert "winner" not in table.attrs["outcomes"]

@@ -89,7 +89,11 @@ def test_a_ranking_follows_the_declared_direction(tmp_path):
     """After five rounds, the step 0.5 is nearer to the top than the step 1."""
     variants = {"long": {"algorithm": Walk(1.0)}, "short": {"algorithm": Walk(0.5)}}
     study = fedsim.run(**SCENARIO, record={"metrics": ["height"], **HIGHEST}, variants=variants, folder=tmp_path)
-    assert fedsim.answer(study.folder).sentences[0].startswith("Final height: short (-0.25), then long (-4)")
+    assert (
+        fedsim.answer(study.folder)
+        .sentences[0]
+        .startswith("By the final height, short has the highest value (-0.25), followed by long (-4)")
+    )
 
 
 @pytest.mark.slow

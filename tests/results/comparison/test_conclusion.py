@@ -20,9 +20,9 @@ def test_a_cheap_variant_that_ends_worse_is_no_winner(tmp_path):
     runs = [("FedAvg", s, curve(0.637, noise=0.002, seed=s), ACCURACY | {"bytes_each": 100}) for s in range(3)]
     runs += [("alone", s, curve(0.597, noise=0.002, seed=s + 9), ACCURACY) for s in range(3)]
     text = conclusion(study(tmp_path, runs), "test_accuracy", "bytes")
-    assert text.startswith("Final test accuracy: FedAvg is best (0.6")
+    assert text.startswith("By the final test accuracy, FedAvg is best (0.6")
     assert "followed by alone (0.59" in text
-    assert text.endswith("; in bytes, FedAvg cost 10 times as much as alone")
+    assert text.endswith(". FedAvg used 10 times as many bytes as alone")
 
 
 @pytest.mark.slow
@@ -53,7 +53,7 @@ def test_variants_that_end_alike_are_compared_by_cost(tmp_path):
     runs += [("B", s, curve(0.8, noise=0.01, seed=s + 9), ACCURACY) for s in range(5)]
     text = conclusion(study(tmp_path, runs), "test_accuracy", "bytes")
     assert "no clear difference between A (0.802) and B (0.8)" in text
-    assert "In bytes to test_accuracy >= 0.77: B is best (130), followed by A (600), a saving of 78 %;" in text
+    assert "To reach a test accuracy of 0.77, B is best. It needs 130 bytes, 78 % fewer than A (600)." in text
 
 
 def test_rounding_errors_make_no_difference(tmp_path):
@@ -63,22 +63,25 @@ def test_rounding_errors_make_no_difference(tmp_path):
     runs = [("slow", 0, fall(1, 1e-31), options), ("fast", 0, fall(2, 1e-28), options)]
     text = conclusion(study(tmp_path, runs), "distance", "bytes")
     assert "slow and fast are equal up to rounding errors" in text
-    assert "In bytes to distance <= 1e-23: fast (120), then slow (230)" in text
+    assert "To reach a distance of 1e-23, fast needs 120 bytes, 48 % fewer than slow (230)" in text
 
 
 def test_costs_to_a_given_goal_are_always_compared(tmp_path):
     """`fedsim.plot(..., goal=3)` asks for them, also if one variant ends better."""
     result = study(tmp_path, [("A", 0, [9, 5, 3, 2]), ("B", 0, [9, 3, 2, 1])])
-    assert conclusion(result, "loss", "bytes") == "Final objective: B (1), then A (2); this ranking rests on one seed"
+    assert (
+        conclusion(result, "loss", "bytes")
+        == "By the final loss, B has the lowest value (1), followed by A (2). This rests on one seed"
+    )
     text = conclusion(result, "loss", "bytes", goal=3)
-    assert "one seed. In bytes to loss <= 3: B (10), then A (20)" in text
+    assert "To reach a loss of 3, B needs 10 bytes, 50 % fewer than A (20). This rests on one seed" in text
 
 
 def test_negative_losses_are_compared_on_one_scale(tmp_path):
     """A loss that falls below zero is better than a positive one, and differences between negative losses count."""
     runs = [("A", 0, [9, 2, 0.5]), ("B", 0, [9, 1, -0.3]), ("C", 0, [9, 1, -5])]
     text = conclusion(study(tmp_path, runs), "loss", "bytes")
-    assert text.startswith("Final objective: C (-5), then B (-0.3), then A (0.5)")
+    assert text.startswith("By the final loss, C has the lowest value (-5), followed by B (-0.3) and A (0.5)")
 
 
 def test_costs_can_be_counts_per_node(tmp_path):
@@ -86,7 +89,7 @@ def test_costs_can_be_counts_per_node(tmp_path):
     nodes = {"topology": {"n": 2}}
     runs = [("A", 0, [9, 5, 3, 1], nodes), ("B", 0, [9, 1, 1, 1], nodes)]
     text = conclusion(study(tmp_path, runs), "loss", "gradients_per_node", goal=1)
-    assert "In gradients_per_node to loss <= 1: B (0.5), then A (1.5)" in text
+    assert "To reach a loss of 1, B needs 0.5 gradients per node, 67 % fewer than A (1.5)" in text
 
 
 def test_what_diverged_takes_no_part(tmp_path):
@@ -94,7 +97,10 @@ def test_what_diverged_takes_no_part(tmp_path):
     broken, apart = {"status": "failed", "diverged": True}, {"diverged": True}
     runs = [("A", 0, [9, 3, 2, 1]), ("B", 0, [9, 3, 2, 2]), ("C", 0, [9, 0.1], broken), ("D", 0, [9, 1, 0.1], apart)]
     text = conclusion(study(tmp_path, runs), "loss", "bytes")
-    assert text == "Final objective: A (1), then B (2); this ranking rests on one seed; C and D diverged"
+    assert (
+        text
+        == "By the final loss, A has the lowest value (1), followed by B (2). C and D diverged. This rests on one seed"
+    )
 
 
 @pytest.mark.parametrize("runs", [[("A", 0, [9, 1])], [("A", 0, [9, 1]), ("B", 0, [9, 1], {"status": "running"})]])

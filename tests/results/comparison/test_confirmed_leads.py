@@ -31,7 +31,7 @@ def test_a_lead_on_each_of_seven_seeds_is_confirmed(tmp_path, n_seeds):
     standings, sentence = answer_to(tmp_path, A=[1.0] * n_seeds, B=EXPLODING[:n_seeds])
     assert standings.variants["B"].p_value > 0.05
     assert standings.leaders == (["A"] if n_seeds == 7 else ["A", "B"])
-    assert (f"on all {n_seeds} seeds, but it takes 7 such seeds to confirm this" in sentence) == (n_seeds < 7)
+    assert (f"on all {n_seeds} seeds. This lead is not confirmed, so add seeds" in sentence) == (n_seeds < 7)
     assert "no clear difference" not in sentence
 
 
@@ -50,7 +50,7 @@ def test_a_rival_that_trails_a_beaten_variant_is_no_leader(tmp_path, tuned, stat
     standings, sentence = answer_to(tmp_path, tuned, **values)
     assert [standings.variants[name].state for name in "BC"] == [state, state]
     assert standings.leaders == ["A", "E", "D"]
-    assert "no clear difference between A (1) and E (1.5); A (1) did better than D (3) on all 3 seeds" in sentence
+    assert "no clear difference between A (1) and E (1.5). A (1) did better than D (3) on all 3 seeds" in sentence
 
 
 def test_a_rival_with_a_doubt_is_not_beaten_through_another(tmp_path):

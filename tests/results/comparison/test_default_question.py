@@ -36,7 +36,7 @@ def test_a_question_sets_the_answer_and_changes_no_run(tmp_path):
     sections = {"plain": {}, "asked": {"question": TO_LEVEL}, "selected": {"select": TO_LEVEL}}
     plain, asked, selected = (fedsim.run(STUDY | more, folder=tmp_path / name) for name, more in sections.items())
     assert asked.digest == plain.digest
-    assert fedsim.answer(asked).sentences[0].startswith("gradients to distance <= 0.01: fast (")
+    assert fedsim.answer(asked).sentences[0].startswith("To reach a distance of 0.01, fast needs")
     assert fedsim.answer(asked).sentences == fedsim.answer(selected).sentences
 
 
@@ -58,7 +58,7 @@ def test_a_question_about_an_unrecorded_column_is_dropped_with_a_note(tmp_path, 
     """The answer and the table are then the default ones."""
     result = fedsim.run(STUDY | {"question": question}, folder=tmp_path)
     answer = fedsim.answer(result)
-    assert answer.sentences[0].startswith("Final squared distance to optimum: fast")
+    assert answer.sentences[0].startswith("By the final distance, fast")
     assert f"question has no effect, because the runs of slow, fast do not record {column}." in answer.caveats[0]
     assert fedsim.compare(result).attrs["metric"] == "distance"
 
@@ -92,7 +92,7 @@ def test_the_claim_is_printed_as_a_statement_of_the_scenario(tmp_path, arguments
     """A changed run need not show it."""
     scenario = STUDY | {"claim": "Longer steps\nare faster.", "short": {"schedule.horizon": 2}}
     output = run_command(tmp_path, scenario, *arguments).stdout
-    assert f"claim    {subject} states: Longer steps are faster.\n\nFinal squared distance" in output
+    assert f"claim    {subject} states: Longer steps are faster.\n\nBy the final distance" in output
 
 
 def test_a_study_with_a_diverging_variant_prints_its_answer_and_the_error_once(tmp_path):
@@ -105,7 +105,7 @@ def test_a_study_with_a_diverging_variant_prints_its_answer_and_the_error_once(t
     assert "fast is best" in done.stdout
     assert "2 diverged" in done.stdout
     (panel,) = json.loads(run_command(tmp_path, scenario, "--json").stdout)["answer"]["panels"]
-    assert panel["sentence"].endswith("; wild diverged.")
+    assert panel["sentence"].endswith(". wild diverged.")
 
 
 def test_a_run_that_leaves_the_level_did_not_stay_there(tmp_path):
@@ -115,7 +115,7 @@ def test_a_run_that_leaves_the_level_did_not_stay_there(tmp_path):
     assert (
         fedsim.answer(result)
         .sentences[0]
-        .endswith("; rising did not reach it; wavy (first arrival at 10) did not stay there.")
+        .endswith(". rising did not reach the target. wavy (first arrival at 10) did not stay at the target.")
     )
     frame = fedsim.compare(result)
     assert frame[["reached", "left"]].to_numpy().tolist() == [[1, 0], [0, 1], [0, 0]]
@@ -131,7 +131,7 @@ def test_training_alone_wins_no_table_by_sending_nothing(tmp_path):
     runs = [(name, seed, *curve) for name, curve in variants.items() for seed in range(3)]
     result = study(tmp_path, runs, **ASKS_FOR_BYTES)
     answer = fedsim.answer(result)
-    assert "quick is best (10), followed by late (30), a saving of 67 %; alone had no such cost" in answer.sentences[0]
+    assert "quick is best. It needs 10 bytes, 67 % fewer than late (30). alone used no bytes" in answer.sentences[0]
     _, rows = answer.table(answer.views[0])
     assert [(name, cells[0]) for name, cells in rows] == [("quick", (10,) * 3), ("late", (30,) * 3), ("alone", "–")]
     frame = fedsim.compare(result)
@@ -152,8 +152,8 @@ def test_training_alone_does_not_set_the_level_on_a_cluster(tmp_path):
     options = {name: {"seconds_each": 1, "algorithm": "local_only" if name == "alone" else "dgd"} for name in curves}
     result = study(tmp_path, [(name, seed, curves[name], options[name]) for name in curves for seed in range(3)])
     (sentence,) = fedsim.answer(result).sentences
-    assert "In cluster_seconds to loss <= 0.1: steady is best (2), followed by hasty (3)" in sentence
-    assert "alone did not reach it" in sentence
+    assert "To reach a loss of 0.1, steady is best. It needs 2 simulated seconds, 33 % fewer than hasty (3)" in sentence
+    assert "alone did not reach the target" in sentence
 
 
 def test_the_command_asks_at_the_easier_target_that_has_ended_the_runs(tmp_path):

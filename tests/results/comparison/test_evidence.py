@@ -82,10 +82,11 @@ def test_one_tuning_of_a_value_only_wins_on_a_grid_without_noise(tmp_path, first
 def test_all_outputs_say_who_is_ahead(tmp_path, capsys):
     """The sentence has the size of the lead, and the table of a paper its condition."""
     result = of_values(tmp_path, [ONE, ONE], A=NOISY, B=14 * NOISY)
-    words = "with these tuned values, A is ahead (1), followed by B (14), a factor of 14."
+    words = "A is ahead (1), followed by B (14). They differ by a factor of 14."
+    words += " One tuning may be lucky, so this only holds with these tuned values."
     print_result(result, as_json=True, with_figures=False)
     (panel,) = json.loads(capsys.readouterr().out)["answer"]["panels"]
-    assert panel == {"title": "", "winner": None, "ahead": "A", "sentence": f"Final objective: {words}"}
+    assert panel == {"title": "", "winner": None, "ahead": "A", "sentence": f"By the final loss, {words}"}
     assert fedsim.compare(result).attrs["outcomes"] == ["ahead", "behind"]
     assert "values of one tuning" in latex(fedsim.compare(result))
 
@@ -97,8 +98,8 @@ def test_tunings_for_each_seed_give_the_interval_of_the_ratio(tmp_path):
     ratio = np.prod(second / first) ** 0.2
     result = of_values(tmp_path, [ONE | PER_SEED, ONE | PER_SEED, ONE], A=first, B=second, C=9 * first)
     assert fedsim.answer(result).sentences == [
-        f"Final objective: A (2) beats B (4.4); with a tuning for each seed, the ratio of B to A is {ratio:.3g} (95 %"
-        f" interval: {low:.3g} to {high:.3g}); with these tuned values, it is ahead of C (18)."
+        f"By the final loss, A (2) beats B (4.4). With a tuning for each seed, the ratio of B to A is {ratio:.3g} (95 %"
+        f" interval: {low:.3g} to {high:.3g}). With these tuned values, A is ahead of C (18)."
     ]
     assert outcome(result) == "ahead"
 
@@ -108,7 +109,7 @@ def test_equal_results_of_all_tunings_are_a_tie_without_an_interval(tmp_path):
     values = np.array([1.0, 3.0, 0.2, 8.0, 2.0])
     result = of_values(tmp_path, [ONE | PER_SEED] * 2, **{"A, long": values, "B": values})
     (sentence, *_) = fedsim.answer(result).sentences
-    assert "'A, long' (2) and B (2); with a tuning for each seed, B ties with A, long on every seed" in sentence
+    assert "'A, long' (2) and B (2). With a tuning for each seed, B ties with A, long on every seed" in sentence
 
 
 @pytest.mark.parametrize(("is_open", "expected"), [(True, "ahead"), (False, "wins")])
@@ -141,7 +142,7 @@ def test_a_method_without_a_round_in_the_budget_is_not_beaten(tmp_path, curve):
     runs = [run for seed in (0, 1) for run in (("A", seed, [9, 5, 4]), ("B", seed, curve, costly))]
     result = study(tmp_path, runs, question=VALUE | {"at": {"bytes": 20}})
     assert outcome(result) == "open"
-    assert fedsim.answer(result).sentences[0].endswith("; B completed no round within the budget.")
+    assert fedsim.answer(result).sentences[0].endswith(". B completed no round within the budget.")
 
 
 @pytest.mark.slow

@@ -92,8 +92,8 @@ def test_a_study_that_reports_an_axis_is_shown_by_it(tmp_path):
     }
     assert list(found.compare(at="round=1", pivot="").index) == [run.variant for run in found.runs]
     assert conclusion(found, "loss", "bytes").splitlines() == [
-        "n = 1: Final objective: A (1), then B (2); this ranking rests on one seed",
-        "n = 2: Final objective: A (2), then B (4); this ranking rests on one seed",
+        "n = 1: By the final loss, A has the lowest value (1), followed by B (2). This rests on one seed",
+        "n = 2: By the final loss, A has the lowest value (2), followed by B (4). This rests on one seed",
     ]
     drawn = found.plot(metric="loss", against="bytes", out=tmp_path / "f.png")
     assert [axis.get_title() for axis in drawn.figure.axes] == ["n = 1", "n = 2"]

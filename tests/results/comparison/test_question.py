@@ -42,7 +42,7 @@ def test_all_outputs_answer_at_the_budget(tmp_path):
     runs = [(name, s, curve) for name, curve in (("late", [9, 8, 7, 1]), ("early", [9, 4, 3, 2])) for s in range(3)]
     result = study(tmp_path, runs, question=AT_20)
     answer = fedsim.answer(result)
-    assert answer.sentences == ["loss at bytes = 20: early is best (3), followed by late (7)."]
+    assert answer.sentences == ["By the loss after 20 bytes, early is best (3), followed by late (7)."]
     assert answer.views[0].winner == "early"
     assert fedsim.compare(result)["loss"].to_dict() == {"late": 7, "early": 3}
     assert re.findall(r"(\w+) & \$\\mathbf\{(\d+)", latex(fedsim.compare(result))) == [("early", "3")]
@@ -68,12 +68,12 @@ def test_the_winner_is_that_of_a_paired_t_test_on_logarithms(tmp_path):
     ("costs", "winner", "words"),
     [
         ({"A": [100, 100], "B": [109, 109]}, None, "no clear difference between A (100) and B (109)"),
-        ({"A": [100, 100], "B": [112, 112]}, "A", "A is best (100), followed by B (112), a saving of 11 %."),
-        ({"A": [100, 100], "B": [25_000, 25_000]}, "A", "followed by B (25,000), which needs 250 times as much."),
-        ({"A": [100], "B": [300]}, None, "A (100), then B (300), a saving of 67 %; this ranking rests on one seed"),
-        ({"A": [100, 100], "B": [0, 0]}, "A", "A is best (100); B did not reach it"),
+        ({"A": [100, 100], "B": [112, 112]}, "A", "A is best. It needs 100 bytes, 11 % fewer than B (112)."),
+        ({"A": [100, 100], "B": [25_000, 25_000]}, "A", "and B needs 250 times as many (25,000)."),
+        ({"A": [100], "B": [300]}, None, "A needs 100 bytes, 67 % fewer than B (300). This rests on one seed"),
+        ({"A": [100, 100], "B": [0, 0]}, "A", "A is best. It needs 100 bytes. B did not reach the target"),
         ({"A": [100] * 3, "B": [50, 50, 0]}, None, "between A (100) and B (not reached (1 of 3))"),
-        ({"A": [100, 0], "B": [0, 0]}, None, "no variant reaches it on every seed"),
+        ({"A": [100, 0], "B": [0, 0]}, None, "No variant reaches a loss of 1 on every seed"),
     ],
 )
 def test_a_winner_needs_a_margin_several_seeds_and_no_failure(tmp_path, costs, winner, words):
@@ -97,12 +97,12 @@ def test_runs_that_stop_at_a_target_are_compared_by_their_costs(tmp_path, facts)
     """No output compares the final values. The table adds the one cost that ranks the variants differently."""
     result = stopping(tmp_path, **facts)
     answer = fedsim.answer(result)
-    assert answer.sentences == ["gradients to loss <= 1: B is best (2), followed by A (3), a saving of 33 %."]
+    assert answer.sentences == ["To reach a loss of 1, B is best. It needs 2 gradients, 33 % fewer than A (3)."]
     assert str(answer).startswith(answer.sentences[0])
     assert answer.table(answer.views[0]).headings == ["variant", "gradients to 1", "bytes to 1"]
-    assert "<h1>gradients to loss ≤ 1: B is best" in live_data(answer, "")["html"]["top"]
+    assert "<h1>To reach a loss of 1, B is best" in live_data(answer, "")["html"]["top"]
     assert fedsim.plot(result, against="bytes", out=tmp_path / "figure.svg").notes[0] == (
-        "bytes to loss <= 1: A is best (30), followed by B (100), a saving of 70 %"
+        "To reach a loss of 1, A is best. It needs 30 bytes, 70 % fewer than B (100)"
     )
 
 
@@ -164,7 +164,7 @@ def test_a_variant_that_the_horizon_ended_early_is_not_beaten(question, tmp_path
     result = study(tmp_path, runs, question=question)
     answer = fedsim.answer(result)
     assert answer.views[0].winner is None
-    assert answer.sentences[0].endswith("; cheap ended too early, at the horizon.")
+    assert answer.sentences[0].endswith(". cheap ended too early, at the horizon.")
     assert "Increase schedule.horizon" in str(fedsim.compare(result).attrs["notes"])
 
 
@@ -260,7 +260,9 @@ def test_a_budget_before_the_first_observation_names_no_winner(tmp_path, n_seeds
     choices = [{"variant": name, "cell": {}, "value": 3.0, "edges": []} for name in "ab"]
     answer = fedsim.answer(study(tmp_path, runs, select=AT_20 | {"choices": choices}))
     assert answer.views[0].winner is None
-    assert answer.sentences == ["loss at bytes = 20: no winner, because b had no observation within the budget."]
+    assert answer.sentences == [
+        "By the loss after 20 bytes, there is no winner, because b had no observation within the budget."
+    ]
     assert answer.caveats == [
         "The observations of b are too rare near the budget. Lower record.every for a fair comparison."
     ]

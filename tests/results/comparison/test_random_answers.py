@@ -86,11 +86,11 @@ def shown(number):
 
 
 def clause_with(sentence, words):
-    return " ".join(clause for clause in sentence.split("; ")[1:] if words in clause)
+    return " ".join(clause for clause in sentence.split(". ")[1:] if words in clause)
 
 
 def check_final_values(curves, answer, seen):
-    sentence = answer.sentences[0].partition(". In bytes to")[0]
+    sentence = answer.sentences[0].partition(". To reach")[0]
     intact = {name: runs for name, runs in curves.items() if not any(curve.has_diverged for curve in runs)}
     finals = {name: median(curve.errors[-1] for curve in runs) for name, runs in intact.items()}
     table = column(answer, "final distance")
@@ -107,10 +107,10 @@ def check_final_values(curves, answer, seen):
     totals = {name: runs[0].total for name, runs in intact.items()}
     cheap = [name for name in table if name in totals and 3 * totals[name] <= totals[best]]
     if cheap:
-        assert f"{best} cost {shown(totals[best] / totals[cheap[0]])} times as much as {cheap[0]}" in sentence
+        assert f"{best} used {shown(totals[best] / totals[cheap[0]])} times as many bytes as {cheap[0]}" in sentence
         seen["price"] += 1
     else:
-        assert "times as much" not in sentence
+        assert "times as many" not in sentence
 
 
 def check_costs(curves, answer, level, seen):
@@ -132,20 +132,20 @@ def check_costs(curves, answer, level, seen):
         has_left = any(curve.arrival(level) is not None for curve in short)
         if has_left or (name in medians and 1.1 * median(arrivals) < medians[name]):
             label = f"{name} (first arrival at {shown(median(arrivals))})"
-            assert label in clause_with(sentence, "did not stay there")
+            assert label in clause_with(sentence, "did not stay at the target")
             seen["left"] += 1
         else:
             assert f"{name} (first arrival" not in sentence
         if all(curve.arrival(level) is not None for curve in short):
-            assert name not in clause_with(sentence, "did not reach it")
+            assert name not in clause_with(sentence, "did not reach the target")
         if name not in medians:
-            assert name in sentence or "no variant" in sentence
+            assert name in sentence or "No variant" in sentence
         if any(curve.total < 1.1 * least for curve in short):
             too_early.add(name)
     assert {name for name in curves if name in clause_with(sentence, "ended too early")} == too_early
 
     winner = answer.views[0].winner
-    assert bool(winner) == (" is best " in sentence)
+    assert bool(winner) == (" is best." in sentence)
     if winner:
         assert not too_early - {winner}
         assert all(1.1 * medians[winner] < cost for name, cost in medians.items() if name != winner)
@@ -165,7 +165,7 @@ def check_costs(curves, answer, level, seen):
 def check_other_outputs(answer):
     view = answer.views[0]
     (headline,) = _headlines(answer, has_ended=True, status_sentence="")
-    assert headline.sentence.removesuffix(".").replace("≤", "<=") in answer.sentences[0]
+    assert headline.sentence.removesuffix(".") in answer.sentences[0]
     assert answer.summary()["panels"][0]["sentence"] == answer.plain_lines()[0] == answer.sentences[0]
     frame = fedsim.compare(answer.result)
     outcomes = dict(zip(frame.index, frame.attrs["outcomes"], strict=True))
@@ -187,7 +187,7 @@ def test_every_verdict_agrees_with_its_curves(tmp_path, seeds):
         check_other_outputs(default)
         if level := default.views[0].level:
             asked = asking(folder, level)
-            assert default.sentences[0].endswith(f". In {asked.sentences[0]}")
+            assert {*asked.sentences[0][:-1].split(". ")} <= {*default.sentences[0][:-1].split(". ")}
             assert column(default, f"bytes to {level:g}") == column(asked, f"bytes to {level:g}")
             assert set(asked.caveats) <= set(default.caveats)
             check_costs(curves, asked, level, seen)

@@ -34,7 +34,8 @@ def test_many_equal_variants_are_counted_and_the_own_one_gets_its_place(tmp_path
     question = Question("loss", False, "round")
     text = conclusion(study(tmp_path, runs, baselines={"own": ["B", "D"]}), question)
     assert (
-        text == "Final objective: no clear difference between A (2), B (2), C (2) and 3 others; D (2) is number 4 of 6"
+        text == "By the final loss, there is no clear difference between A (2), B (2), C (2) and 3 others."
+        " D has 2, and is number 4 of 6"
     )
 
 
@@ -42,20 +43,20 @@ def test_one_seed_ranks_three_variants(tmp_path):
     """The ranking ends after the third variant, and does not place the user's variant a second time."""
     runs = [(name, 0, [9, end]) for end, name in enumerate("ABCDE", 1)]
     text = conclusion(study(tmp_path, runs, baselines={"own": ["C"]}), FINAL)
-    assert text == "Final objective: A (1), then B (2), then C (3); this ranking rests on one seed"
+    assert text == "By the final loss, A has the lowest value (1), followed by B (2) and C (3). This rests on one seed"
 
 
 def test_the_failure_of_the_own_variant_comes_first(tmp_path):
     """The order of the scenario would name the baseline first."""
     runs = [*seeds("A", [9, 1]), *seeds("B", [9, 5]), *seeds("own", [9, 50], **DIVERGED)]
     text = conclusion(study(tmp_path, runs, baselines={"own": ["own"]}), TARGET)
-    assert text == "bytes to loss <= 1: A is best (10); own diverged; B did not reach it"
+    assert text == "To reach a loss of 1, A is best. It needs 10 bytes. own diverged. B did not reach the target"
 
 
 def test_if_all_miss_the_target_the_nearest_is_named_once(tmp_path):
     """The lower loss is nearer, and so is the higher accuracy."""
     result = study(tmp_path / "loss", [*seeds("far", [9, 5]), *seeds("near", [9, 3])])
-    assert conclusion(result, TARGET) == "bytes to loss <= 1: no variant reaches it, and near ends nearest (3)"
+    assert conclusion(result, TARGET) == "No variant reaches a loss of 1. near ends nearest (3)"
     runs = [*seeds("far", [0.1, 0.3], metric="test_accuracy"), *seeds("near", [0.1, 0.5], metric="test_accuracy")]
     question = Question("test_accuracy", True, "bytes", target=0.9)
     assert conclusion(study(tmp_path / "accuracy", runs), question).endswith("near ends nearest (0.5)")
@@ -64,22 +65,22 @@ def test_if_all_miss_the_target_the_nearest_is_named_once(tmp_path):
 def test_if_all_diverge_none_is_nearest(tmp_path):
     """A diverged run has no final value to show."""
     result = study(tmp_path, [*seeds("A", [9, 50], **DIVERGED), *seeds("B", [9, 60], **DIVERGED)])
-    assert conclusion(result, TARGET) == "bytes to loss <= 1: no variant reaches it; A and B diverged"
+    assert conclusion(result, TARGET) == "No variant reaches a loss of 1. A and B diverged"
 
 
 def test_names_with_commas_are_quoted_in_lists_only(tmp_path):
     """`A, 1` next to `B` would read as three variants."""
     missing = [*seeds("best", [9, 1]), *seeds("A, 1", [9, 5])]
-    assert conclusion(study(tmp_path / "one", missing), TARGET).endswith("; A, 1 did not reach it")
+    assert conclusion(study(tmp_path / "one", missing), TARGET).endswith(". A, 1 did not reach the target")
     both = study(tmp_path / "two", [*missing, *seeds("B", [9, 5])])
-    assert conclusion(both, TARGET).endswith("; 'A, 1' and B did not reach it")
+    assert conclusion(both, TARGET).endswith(". 'A, 1' and B did not reach the target")
 
 
 def test_one_exact_variant_is_the_winner(tmp_path):
     """Equality up to rounding errors needs two variants."""
     runs = [*seeds("exact", [1, 1e-31], metric="distance"), *seeds("rough", [1, 1e-3], metric="distance")]
     text = conclusion(study(tmp_path, runs), Question("distance", False, "bytes"))
-    assert text == "Final squared distance to optimum: exact is best (1e-31), followed by rough (0.001)"
+    assert text == "By the final distance, exact is best (1e-31), followed by rough (0.001)"
 
 
 def test_a_study_of_final_values_compares_costs_only_between_exact_variants(tmp_path):
@@ -88,14 +89,14 @@ def test_a_study_of_final_values_compares_costs_only_between_exact_variants(tmp_
     (asked,) = verdicts_of(study(tmp_path / "asked", runs, **ASKS_FOR_FINAL), FINAL).values()
     assert (asked.costs, asked.is_tie) == ("", False)
     (unasked,) = verdicts_of(study(tmp_path / "open", runs), FINAL).values()
-    assert unasked.costs == "In bytes to loss <= 10: A is best (10), followed by B (20), a saving of 50 %"
+    assert unasked.costs == "To reach a loss of 10, A is best. It needs 10 bytes, 50 % fewer than B (20)"
     assert unasked.is_tie
     runs = [*seeds("A", [1, 1e-31, 1e-31], metric="distance"), *seeds("B", [1, 0.1, 1e-31], metric="distance")]
     question = {"metric": "distance", "best": "lowest", "at": "end"}
     (exact,) = verdicts_of(
         study(tmp_path / "exact", runs, question=question), Question("distance", False, "bytes")
     ).values()
-    assert exact.costs.endswith("A is best (10), followed by B (20), a saving of 50 %")
+    assert exact.costs.endswith("A is best. It needs 10 bytes, 50 % fewer than B (20)")
     assert not exact.is_tie
 
 

@@ -183,7 +183,7 @@ def test_the_caption_names_who_needs_less(tmp_path):
     """If the final values are equal, the variant with the lower cost comes first."""
     found = study(tmp_path, [("A", 0, [9, 1, 1]), ("B", 0, [9, 9, 1])])
     shown = " ".join(words(found.plot(metric="loss", against="bytes", notes=True, out=tmp_path / "a.svg")[0]))
-    assert "In bytes to loss <= 1: A (10), then B (20)" in shown
+    assert "To reach a loss of 1, A needs 10 bytes" in shown
 
 
 @pytest.mark.slow
