@@ -172,7 +172,7 @@ def test_the_latex_table_has_the_final_values_that_the_answer_compares(tmp_path)
     (tmp_path / "study.yaml").write_text(json.dumps(STUDY))
     printed = CliRunner().invoke(app, ["run", str(tmp_path / "study.yaml"), "--folder", str(tmp_path / "run")]).stdout
     table = (tmp_path / "run" / "plots" / "costs.tex").read_text()
-    assert "then slow (0.0596)" in printed
+    assert "followed by slow (0.0596)" in printed
     assert table.index("fast &") < table.index(r"slow & $6.0{\cdot}10^{-2}$")
 
 

@@ -1,0 +1,157 @@
+"""A study says which exception its runs have raised, and spends no trials on what cannot succeed."""
+
+import time
+from dataclasses import dataclass
+
+import pytest
+import yaml
+from support.launching import cli
+
+import fedsim
+from fedsim.cli import progress
+from fedsim.errors import Diverged, RunError
+from fedsim.results.comparison.tables import latex
+from fedsim.study.execution.driver import end_study
+
+METHODS = """
+from dataclasses import dataclass
+import fedsim
+
+@dataclass
+class State:
+    x: fedsim.Rows
+
+@dataclass(frozen=True)
+class Faulty(fedsim.SyncAlgorithm):
+    eta: fedsim.StepSize
+    above: float = 0.0
+
+    async def start(self, x0, f, rng):
+        return State(x0)
+
+    async def round(self, s, k, f, rng):
+        if k == 3 and self.eta > self.above:
+            raise KeyError(self.eta)
+        return State(await fedsim.Mix(s.x) - self.eta * f.gradient(s.x))
+"""
+LINE = METHODS.splitlines().index("            raise KeyError(self.eta)") + 1
+STUDY = {
+    "topology": {"kind": "ring", "n": 4},
+    "problem": {"kind": "quadratic", "dim": 2},
+    "algorithm": {"kind": "m.py:Faulty"},
+    "baselines": ["dgd"],
+    "select": {"metric": "distance", "trials": 9},
+    "schedule": {"horizon": 5},
+    "seeds": 5,
+}
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    (tmp_path / "m.py").write_text(METHODS)
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+def trials_of(study, variant):
+    return [run for run in study.tuning.runs if run.facts.get("of") == variant]
+
+
+@pytest.mark.slow
+def test_a_variant_that_always_raises_ends_early_with_its_error(folder):
+    """It has five trials and one reported run, the rival is tuned as usual, and nothing is called divergence."""
+    (folder / "s.yaml").write_text(yaml.safe_dump(STUDY))
+    done = cli("run", "s.yaml", "--folder", "out", "--no-plot", cwd=folder)
+    study = fedsim.load(folder / "out")
+    assert done.returncode == 1
+    first_error, last_error = " ".join(done.stderr.split()).split("fedsim: the runs of Faulty have no result")
+    assert all(f"m.py, line {LINE})" in text and "KeyError" in text for text in (first_error, last_error))
+    assert len(trials_of(study, "Faulty")) == 5
+    assert [run.variant for run in study.runs] == ["Faulty", *["dgd"] * 5]
+    assert "Faulty failed." in done.stdout
+    assert "untuned: eta=" in done.stdout
+    assert "Medians and quartiles of 5 seeds." in done.stdout
+    table = latex(fedsim.compare(study))
+    assert "err." in table
+    assert "div" not in table + done.stdout
+
+
+@pytest.mark.slow
+def test_an_exception_of_large_steps_is_printed_once_and_ends_nothing(folder):
+    """The search finds a step that works, and the command succeeds."""
+    (folder / "s.yaml").write_text(yaml.safe_dump(STUDY | {"baselines": [], "seeds": 2}))
+    done = cli("run", "s.yaml", "algorithm.above=0.01", "--folder", "out", "--no-plot", cwd=folder)
+    study = fedsim.load(folder / "out")
+    assert done.returncode == 0
+    assert done.stderr.count("KeyError") == 1
+    assert sum(run.ending.has_raised for run in study.tuning.runs) > 2
+    assert [run.status for run in study.runs] == ["finished"] * 2
+
+
+@pytest.mark.slow
+def test_a_search_over_a_range_ends_early_too(folder):
+    """One generation suffices, and the error names the place."""
+    sweep = {"algorithm.eta": {"log_uniform": [1e-4, 1]}}
+    study = {key: value for key, value in STUDY.items() if key != "baselines"} | {"sweep": sweep}
+    with pytest.raises(RunError, match=f"KeyError.*m.py, line {LINE}"):
+        fedsim.run(study, overrides={"select.trials": 40, "select.generation": 6, "select.seeds": 1}, folder="out")
+    assert len(fedsim.load("out/tuning").runs) == 6
+
+
+def test_an_exception_in_another_process_is_no_divergence(folder):
+    """A plain study only finds such a failure in the folders of its runs."""
+    study = {key: STUDY[key] for key in ("topology", "problem", "schedule")} | {"seeds": 2}
+    with pytest.raises(KeyError):
+        fedsim.run(study, algorithm={"kind": "m.py:Faulty", "eta": 0.1}, folder="out")
+    with pytest.raises(RunError, match=f"m.py, line {LINE}") as caught:
+        end_study(folder / "out", errors=())
+    assert not isinstance(caught.value, Diverged)
+    assert len(caught.value.result.runs) == 2
+
+
+@dataclass
+class State:
+    x: fedsim.Rows
+
+
+@dataclass(frozen=True)
+class Choosy(fedsim.SyncAlgorithm):
+    """Refuses large steps before its first round."""
+
+    eta: fedsim.StepSize
+    largest: float = 0.2
+
+    def resolve(self, setting):
+        if self.eta > self.largest:
+            raise fedsim.InputError("algorithm.eta: it is too large")
+        return self
+
+    async def start(self, x0, f, rng):
+        return State(x0)
+
+    async def round(self, s, k, f, rng):
+        return State(await fedsim.Mix(s.x) - self.eta * f.gradient(s.x))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("axis", [{"around": 0.19}, {"log_uniform": [0.02, 0.6]}])
+def test_a_refused_trial_does_not_use_up_the_budget(folder, axis):
+    """Both searches simulate `select.trials` cells, in addition to the refused ones."""
+    sections = {key: STUDY[key] for key in ("topology", "problem", "schedule")}
+    select = {"metric": "distance", "trials": 6, "seeds": [7]}
+    study = fedsim.run(sections, algorithm=Choosy(0.1), sweep={"algorithm.eta": axis}, select=select, folder="out")
+    outcomes = [run.outcome for run in study.tuning.runs if run.seed == 7]
+    assert "refused" in outcomes
+    assert outcomes.count("finished") == 6
+
+
+def test_redirected_output_gets_lines_of_progress_while_a_run_lasts(monkeypatch, capfd):
+    """They need no further call of the hook, and end with the command."""
+    monkeypatch.setattr(progress, "LOG_SECONDS", 0.01)
+    lines = []
+    with progress.run_progress_display(wanted=True) as hook:
+        hook("cells", 3, 12, {"failed": 1})
+        while sum(line.startswith("progress 3 of 12 runs ended, 1 failed") for line in lines) < 2:
+            time.sleep(0.01)
+            lines += capfd.readouterr().err.splitlines()
+    assert hook.has_ended.is_set()
