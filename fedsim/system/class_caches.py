@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import wraps
+from functools import cache, lru_cache, wraps
 from typing import Any, TypeVar, cast
 from weakref import WeakKeyDictionary
 
+from fedsim.system.authors import is_of_fedsim
+
+RECENT_CUSTOM = 16
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
@@ -23,5 +26,17 @@ def cache_by_class(function: Function) -> Function:
             pass
         result = results_by_class.setdefault(cls, {})[key] = function(cls, *arguments, **options)
         return result
+
+    return cast(Function, cached)
+
+
+def cache_recent_custom(function: Function) -> Function:
+    """Cache a function whose result refers to its first argument. Of classes that are not fedsim's, few stay cached."""
+    of_built_in = cache(function)
+    of_custom = lru_cache(RECENT_CUSTOM)(function)
+
+    @wraps(function)
+    def cached(code: Any, *arguments: Any, **options: Any) -> Any:
+        return (of_built_in if is_of_fedsim(code) else of_custom)(code, *arguments, **options)
 
     return cast(Function, cached)

@@ -311,3 +311,51 @@ def test_cdproxsgt_has_one_digest_under_all_launchers(tmp_path, launcher, size):
     assert [run.facts["digest"] for run in fedsim.load(tmp_path / "job").runs] == [
         run.facts["digest"] for run in alone.runs
     ]
+
+
+def test_a_name_with_a_dot_works_in_overrides_panels_and_sweeps(tmp_path):
+    """Each gives the run of the same factor in the scenario, and keeps the whole name."""
+    table = patients().rename(columns={"age": "PM2.5"})
+    sections = scenario(written(table, tmp_path), {"l1": 0.1}, horizon=3)
+    key = "problem.composite.factors"
+    expected = fedsim.run(sections, overrides={key: {"PM2.5": 0}}, folder=tmp_path / "plain").digest
+    assert fedsim.run(sections, overrides=[f"{key}.PM2.5=0"], folder=tmp_path / "override").digest == expected
+    for name, more, title in (
+        ("sweep", {"sweep": {f"{key}.PM2.5": [0, 2]}}, "PM2.5=0"),
+        ("key", {"report": {f"{key}.PM2.5": [0, 2]}}, "PM2.5 = 0"),
+        ("section", {"report": {key: [{"PM2.5": 0}, {"PM2.5": 2}]}}, "PM2.5 = 0"),
+    ):
+        study = fedsim.run(sections | more, folder=tmp_path / name)
+        first, second = study.runs
+        assert (first.variant, first.digest) == (title, expected)
+        assert second.digest != expected
+        assert title in str(fedsim.answer(study))
+
+
+def test_a_series_gives_factors_and_bounds_by_name(tmp_path):
+    """Its order does not matter."""
+    data = written(patients(), tmp_path)
+    term = {"l1": 0.1, "factors": {"dose": 3.0, "age": 0.0}, "low": {"dose": 0.0}}
+    as_series = term | {key: pd.Series(term[key]) for key in ("factors", "low")}
+    first, second = (
+        fedsim.run(scenario(data, each, horizon=3), folder=tmp_path / str(k))
+        for k, each in enumerate((term, as_series))
+    )
+    assert first.digest == second.digest
+
+
+@pytest.mark.parametrize(
+    ("term", "encoded", "note"),
+    [
+        ({"grouped": True}, True, "no group has two columns, so this is a plain lasso"),
+        ({"grouped": True}, False, ""),
+        ({"factors": {"*e": 0}}, False, "'*e' also matches the categories ward=village"),
+        ({"factors": {"ward*": 0, "*=m": 2}}, False, ""),
+    ],
+)
+def test_a_term_that_may_surprise_gets_a_note(tmp_path, term, encoded, note):
+    """Patterns that match whole columns, or that ask for categories, get none."""
+    table = patients().replace({"ward": {"a": "village"}})
+    table = pd.get_dummies(table, dtype=int) if encoded else table
+    notes = build(scenario(written(table, tmp_path), {"l1": 0.1} | term)["problem"], 3, 0, tmp_path).notes
+    assert [note in text for text in notes if text.startswith("problem.composite")] == [True] * bool(note)

@@ -19,7 +19,7 @@ def test_the_summary_of_seeds_does_not_depend_on_the_words_of_a_note(tmp_path, m
 
 def test_a_note_from_before_the_run_keeps_its_code(tmp_path):
     """Tables repeat the note on a method whose messages differ from its paper's."""
-    result = fedsim.run(RING, algorithm={"kind": "extra", "eta": 0.01}, channel={"noise": 0.1}, folder=tmp_path)
+    result = fedsim.run(RING, algorithm={"kind": "admm"}, channel={"noise": 0.1}, folder=tmp_path)
     (note,) = message_notes(result)
     assert result.facts["note_codes"] == {note: "other messages"}
 

@@ -106,7 +106,7 @@ def test_a_worker_gets_a_checked_scenario_whose_file_runs_anew(waiting, monkeypa
 def test_a_worker_reads_the_folder_if_data_have_changed_or_objects_are_custom(waiting):
     """The folder's check then names the file."""
     run, folder = waiting
-    assert packed(replace(run, cell={"key": weakref.ref})) != ""
+    assert packed(replace(run, cell={"key": np.sum})) != ""
     assert packed(replace(run, cell={"key": test_a_finished_network_leaves_no_weights})) == ""
     (run.base / "t.csv").write_text("a,y\n1,2\n")
     assert unpacked(packed(run), folder) is None
@@ -121,12 +121,12 @@ def test_a_pattern_takes_the_quick_parser_and_an_alias_does_not(tmp_path, monkey
 
 def test_all_coordinates_of_an_observation_share_one_conversion(tmp_path, monkeypatch):
     """The metrics `x.*` therefore take linear time, and still follow the point."""
-    from fedsim.problems.black_boxes.user_functions import Function
+    from fedsim.problems.black_boxes.user_functions import OwnBlackBox
 
     calls = []
-    convert = Function.in_user_units
-    monkeypatch.setattr(Function, "in_user_units", lambda self, x: calls.append(1) or convert(self, x))
-    problem = {"kind": "function", "function": lambda x: float((x**2).sum()), "dim": 40}
+    convert = OwnBlackBox.in_user_units
+    monkeypatch.setattr(OwnBlackBox, "in_user_units", lambda self, x: calls.append(1) or convert(self, x))
+    problem = {"kind": "function", "function": lambda x, node: float((x**2).sum()), "dim": 40}
     sections = {"topology": {"kind": "server", "n": 2}, "algorithm": {"kind": "fedzo", "local_steps": 1}}
     result = fedsim.run(RING | sections, problem=problem, record={"metrics": ["x.*"]}, folder=tmp_path)
     assert len(calls) < 20

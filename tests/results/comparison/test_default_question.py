@@ -116,7 +116,8 @@ def test_a_run_that_leaves_the_level_did_not_stay_there(tmp_path):
         fedsim.answer(result)
         .sentences[0]
         .endswith(
-            ". rising did not reach the target. wavy (first arrival at 10) did not stay at the target. This rests on one seed."
+            ". rising did not reach the target. wavy (first arrival at 10) did not stay at the target."
+            " This rests on one seed."
         )
     )
     frame = fedsim.compare(result)

@@ -334,3 +334,18 @@ def test_panels_with_very_different_ranges_have_separate_axes(tmp_path, lowest, 
     drawn = study(tmp_path / "s", runs, reported="channel").plot(against="bytes", ylim=ylim, out=tmp_path / "a.png")
     first, second = drawn.figure.axes
     assert (first.get_ylim() == second.get_ylim()) == is_shared
+
+
+@pytest.mark.slow
+def test_only_a_diverged_line_has_a_cross_and_the_target_has_its_label(tmp_path):
+    """Neither a healthy variant nor one that raised an exception has a cross. No other line has the target's style."""
+    runs = [(f"V{v}", 0, [9, 5, v + 1]) for v in range(9)]
+    runs += [("wild", 0, [9, 20], {"status": "failed", "diverged": True}), ("buggy", 0, [9, 7], {"status": "failed"})]
+    result = study(tmp_path, runs, question={"metric": "loss", "best": "lowest", "to": "loss=4", "cost": "bytes"})
+    figure = plot(result).figure
+    lines = figure.axes[0].lines
+    assert [list(line.get_ydata()) for line in lines if line.get_marker() in ("x", "X")] == [[20]]
+    (target,) = (line for line in lines if line.get_label() == "target")
+    assert list(target.get_ydata()) == [4, 4]
+    assert [line for line in lines if line._unscaled_dash_pattern == target._unscaled_dash_pattern] == [target]
+    assert "target" in words(tmp_path / "plots" / "loss.svg")
