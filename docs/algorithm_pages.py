@@ -139,19 +139,18 @@ def _group_of(kind: str, cls: type) -> str:
 
 
 def scenarios(kind: str) -> list[str]:
-    """Return a list of the shipped scenarios that run this algorithm."""
-    lines = []
+    """Return links to the shipped scenarios that run this algorithm. Each begins with its claim."""
+    links = []
     for file, content in _shipped().items():
         changes = (v or {} for v in (content.get("variants") or {}).values())
         kinds = {content.get("algorithm", {}).get("kind")} | {
             v.get("algorithm.kind") or (v.get("algorithm") or {}).get("kind") for v in changes
         }
         if kind in kinds:
-            claim = re.split(r"(?<!et al)\. (?=[A-Z])", " ".join(content.get("claim", "").split()))[0].rstrip(".")
-            lines.append(f"- [{file.stem}](../../{file.relative_to(ROOT)}): {claim}")
-    if not lines:
+            links.append(f"[{file.stem}](../../{file.relative_to(ROOT)})")
+    if not links:
         return ["No scenario of fedsim uses this algorithm yet."]
-    return ["Most scenarios have fixed values. [The suite](../suite/README.md) compares tuned methods.", "", *lines]
+    return [f"{', '.join(links)}. [The suite](../suite/README.md) compares tuned methods."]
 
 
 @cache

@@ -121,8 +121,8 @@ LESSONS = {
         DIFF2's gain in theory is for non-convex problems and many rounds, whereas
         this problem is convex and has 100 rounds. [`records`](records.md) has a non-convex one.
 
-        The noise between seeds is as large as most differences, and can mislead the search. Four rows keep the values of
-        version 0.8.0, which are two to three times as good on nine other seeds: `diff2_gd` at epsilon 3 and 10, and `dp_gd`
+        The noise between seeds is as large as most differences, and can mislead the search. Four rows have values from
+        further searches, which are two to three times as good on nine other seeds: `diff2_gd` at epsilon 3 and 10, and `dp_gd`
         and `diff2_gossip` at 10. These values come from searches with 128 trials, partly those of their rivals. So the four
         rows had more effort than the others.
 
@@ -149,7 +149,7 @@ LESSONS = {
         central solver COBYQA needs 320, if it pays five queries for each value of the mean (`python -m
         benchmarks.central_solver`). But it waits for the clients 64 times.
 
-        At 0.003 s, FZooS keeps the values of version 0.8.0, which are 2.6 times as fast on nine other seeds as those
+        At 0.003 s, FZooS has values from a further search, which are 2.6 times as fast on nine other seeds as those
         of its search. SCAFFOLD's time depends strongly on the seed. At 0.03 s, FZooS is faster than it on those nine.
 
         The seconds leave out the time in which FZooS fits its Gaussian processes. It has 1,000 features instead of

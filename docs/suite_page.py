@@ -57,7 +57,7 @@ suits FZooS.
 
 Tuned steps often exceed those that theory permits. Accelerated methods are tuned by the L and mu that they assume.
 The reference explains when a method [wins](../reference/tuning.md#winner-or-ahead).
-`make suite` tunes everything again, and also replaces the values that a task has kept from an earlier version.
+`make suite` tunes everything again, and also replaces the values that come from further searches.
 
 Numbers are medians and quartiles on seeds that the tuning has not seen. The other costs are those up to the answer. A
 dual gradient is the exact solution of a local problem, and costs many gradients. A communication is an exchange of two

@@ -73,8 +73,8 @@ class Answer:
         for_every_problem = self.scope_text("every")
         if self.speed is None:
             return (
-                f"No certificate {for_every_problem}: no quadratic measure of the distance was found to shrink by"
-                f" {float(SLOWEST):g}. The method may converge all the same"
+                "No certificate of convergence was found. This is no error, and the method may still converge. fedsim"
+                f" has looked for a quadratic measure that shrinks by {float(SLOWEST):g}, {for_every_problem}"
             )
         phrase = self.case.contraction(self.speed)  # such as "contracts by 0.99 a round"
         return f"{phrase[0].upper()}{phrase[1:]}, {for_every_problem} (proved in exact arithmetic)"

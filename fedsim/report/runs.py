@@ -31,10 +31,7 @@ def status_sentence(runs: list[Result]) -> str:
     if not all_finished(runs):
         if len(runs) == 1:
             return f"The run did not finish ({runs[0].outcome}). This page shows its observations until then."
-        return (
-            f"Not all of {len(runs)} runs finished: {outcome_summary(runs)}."
-            " This page also shows the observations of the others."
-        )
+        return f"The {len(runs)} runs: {outcome_summary(runs)}. This page shows the observations of all of them."
     if any(run.outcome == "pruned" for run in runs):
         return f"All {len(runs)} runs have ended: {outcome_summary(runs)}."
     if len(runs) == 1:

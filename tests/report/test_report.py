@@ -297,7 +297,7 @@ def _copied(source, to):
 def test_runs_that_did_not_finish_are_named(steps, tmp_path):
     """Diverged runs are listed at the top with their message, their lines end, and the study has no digest."""
     page = page_of(steps)
-    assert "Not all of 4 runs finished: 2 finished, 2 diverged." in page.text
+    assert "The 4 runs: 2 finished, 2 diverged." in page.text
     rows = page.tables["Runs that did not finish"][1:]
     assert [row[:3] for row in rows] == [["<i>huge</i>", "0", "diverged"], ["<i>huge</i>", "1", "diverged"]]
     assert all("the run diverges" in row[3] for row in rows)
@@ -313,7 +313,7 @@ def test_runs_that_did_not_finish_are_named(steps, tmp_path):
         _edit(tmp_path / "s" / name / "run.json", elsewhere)
     _edit(tmp_path / "s" / name / "run.json", {"metrics_sha256": None})
     (tmp_path / "s" / name / "metrics.parquet").unlink()
-    assert "Not all of 4 runs finished: 1 interrupted, 1 running, 1 failed, 1 waiting." in page_of(tmp_path / "s").text
+    assert "The 4 runs: 1 interrupted, 1 running, 1 failed, 1 waiting." in page_of(tmp_path / "s").text
 
 
 def test_study_that_has_not_begun_has_a_page(tmp_path):
@@ -327,7 +327,7 @@ def test_study_that_has_not_begun_has_a_page(tmp_path):
     names = [run.folder for run in study.runs]
     (tmp_path / "study.json").write_text(json.dumps({"name": "steps", "claim": CLAIM, "runs": names}))
     page = page_of(tmp_path)
-    assert "Not all of 2 runs finished: 2 waiting." in page.text
+    assert "The 2 runs: 2 waiting." in page.text
     assert "There is no answer until all runs have ended." in page.text
     assert "There are no costs yet." in page.text
 
@@ -381,7 +381,7 @@ def test_tuning_is_shown_with_its_doubts(tuned):
     tuning = page.data["tuning"]
     assert tuning["label"] == "squared distance to optimum at 200 communications"
     assert [(cell["selected"], cell["value"] is None) for cell in tuning["cells"]][2:] == [(True, False), (False, True)]
-    assert "2 of 2 runs finished. Tuning: Not all of 4 runs finished: 3 finished, 1 failed." in page.text
+    assert "2 of 2 runs finished. Tuning: The 4 runs: 3 finished, 1 failed." in page.text
 
 
 @pytest.mark.slow

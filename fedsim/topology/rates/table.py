@@ -140,7 +140,7 @@ class RatesTable:
         """Return a note on the value, the certificate and the solver of optimised rates."""
         how = f"{rates.solver} in {rates.seconds:.1f} s" + (" (from the cache)" if rates.cached else "")
         if self.solver == "auto" and self.topology.n > CVXPY_NODES:
-            how += f", chosen as cvxpy is for up to {CVXPY_NODES} nodes"
+            how += f". cvxpy is only used up to {CVXPY_NODES} nodes"
         return (
             f"{name}: value {rates.chi.communications:.6g}, certified lower bound {rates.bound:.6g}, "
             f"gap {rates.gap:.1e}; {how}"

@@ -278,11 +278,11 @@ def test_a_repeated_edge_has_its_lowest_cost_in_any_spelling_of_the_column(tmp_p
 
 @pytest.mark.parametrize(
     ("header", "advice"),
-    [("cost_ms,sign", "costs: cost_ms makes their"), ("cost_ms,price", "costs: NAME makes one of cost_ms, price")],
+    [("cost_ms,sign", "set costs: cost_ms next"), ("cost_ms,price", "cost_ms, price. To use one")],
 )
 def test_unused_columns_of_positive_numbers_have_one_note(tmp_path, header, advice):
     """It names the key that makes them costs. A column with other values cannot be one."""
     last = -1 if "sign" in header else 3
     (tmp_path / "links.csv").write_text(f"source,target,{header}\nA,B,1,1\nB,C,50,{last}\n")
-    (note,) = [note for note in build({"file": "links.csv"}, tmp_path).notes if "cost the same" in note]
+    (note,) = [note for note in build({"file": "links.csv"}, tmp_path).notes if "as their cost" in note]
     assert advice in note
