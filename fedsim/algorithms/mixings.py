@@ -40,7 +40,13 @@ def many_mixings_notes(gossip: int | Auto, setting: Setting) -> tuple[str, ...]:
     """Return a note if the resolved option `gossip` is that of `auto`, and is very large."""
     if int(gossip) <= MANY_MIXINGS or not setting.known_mixing_gap or gossip != count_mixings("auto", setting, ""):
         return ()
+    advice = "set mixing.chebyshev: auto or a smaller number" if can_accelerate(setting) else "set a smaller number"
     return (
         f"algorithm.gossip: auto is {gossip:,} mixings in each exchange, because the spectral gap is only"
-        f" {setting.mixing_gap:.2g}. To save messages and time, set a smaller number, or use a better connected graph",
+        f" {setting.mixing_gap:.2g}. To save messages and time, {advice}, or use a better connected graph",
     )
+
+
+def can_accelerate(setting: Setting) -> bool:
+    """Return whether the weights suit `mixing.chebyshev`, which needs the same symmetric matrix in every step."""
+    return setting.mixing_eigenvalues is not None

@@ -43,8 +43,9 @@ PUBLISHED_NAMES = {
 
 def published_name(kind: str) -> str:
     """Return the name of a built-in method in the literature. Any other name stays."""
+    kind, space, form = kind.partition(" ")  # as in `nids with chebyshev`
     class_name = registry.KINDS["algorithm"].get(kind, "").rpartition(":")[2]
-    return PUBLISHED_NAMES.get(kind, class_name or kind)
+    return PUBLISHED_NAMES.get(kind, class_name or kind) + space + form
 
 
 def labelled(

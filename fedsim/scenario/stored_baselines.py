@@ -81,9 +81,10 @@ def stored_for(variant: Variant) -> Stored | None:
     """Return the stored values of a baseline for its reported values, or None if it must be tuned."""
     if not variant.baseline or variant.is_tuned_per_seed or not is_store(variant.sections.get("baselines")):
         return None
+    name = variant.method_name
     for panel in _panels(variant.sections["baselines"]):
-        if panel.get("report", variant.reported) == variant.reported and variant.baseline in panel["values"]:
-            return Stored(_as_list(panel["values"][variant.baseline]), variant.baseline in panel.get("unsettled", ()))
+        if panel.get("report", variant.reported) == variant.reported and name in panel["values"]:
+            return Stored(_as_list(panel["values"][name]), name in panel.get("unsettled", ()))
     return None
 
 

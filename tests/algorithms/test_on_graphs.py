@@ -272,7 +272,7 @@ def test_a_run_that_has_sent_nothing_to_neighbours_says_so_once(algorithm, topol
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("topology", "mixing", "eta", "names_lazy"),
+    ("topology", "mixing", "eta", "names_sdp"),
     [
         ({"kind": "ring", "n": 16}, {"kind": "fastest_mixing"}, 0.05, True),
         ({"kind": "torus", "rows": 4, "columns": 4}, {}, 0.3, True),
@@ -280,12 +280,13 @@ def test_a_run_that_has_sent_nothing_to_neighbours_says_so_once(algorithm, topol
         ({"kind": "ring", "n": 16}, {}, 9.0, False),
     ],
 )
-def test_a_divergence_that_comes_from_the_matrix_names_lazy(topology, mixing, eta, names_lazy, tmp_path):
-    """Lazy weights then converge with the same step. A step that is too large for any matrix gets no such advice."""
+def test_a_divergence_that_comes_from_the_matrix_names_sdp(topology, mixing, eta, names_sdp, tmp_path):
+    """These weights then converge with the same step. A step that is too large for any matrix gets no such advice."""
     problem = {"kind": "ridge", "l2": 0.1, "data": {"kind": "synthetic_regression", "heterogeneity": 1}}
     sections = scenario({"kind": "dproxsgt", "eta": eta}, problem, topology, 3000, record={"every": 100})
     with pytest.raises(Diverged) as error:
         fedsim.run(**sections, mixing=mixing, folder=tmp_path / "given")
-    assert ("mixing.lazy=true" in str(error.value)) == names_lazy
-    if names_lazy:
-        assert fedsim.run(**sections, mixing=mixing | {"lazy": True}, folder=tmp_path / "lazy").last("distance") < 1e-6
+    assert ("mixing.kind=sdp" in str(error.value)) == names_sdp
+    assert "mixing.lazy" not in str(error.value)
+    if names_sdp:
+        assert fedsim.run(**sections, mixing={"kind": "sdp"}, folder=tmp_path / "sdp").last("distance") < 1e-6

@@ -170,3 +170,26 @@ def test_a_rank_that_fails_or_leaves_ends_the_job(trouble, algorithm, message, t
     first, second = ended(troubled, 2, tmp_path, trouble, algorithm)
     assert first.code != 0
     assert message in first.output + second.output
+
+
+def accelerated(rank):
+    model = network()
+    optimizer = fedsim.Optimizer(model, {"kind": "gradient_tracking", "lr": 0.1}, "path", mixing={"chebyshev": 3})
+    for _ in range(3):
+        step(model, optimizer, RECORDS[rank])
+    optimizer.eval(own=True)
+    return flat(model)
+
+
+def test_accelerated_mixing_gives_the_model_of_a_simulation(tmp_path):
+    """Plain mixing gives another one."""
+    models = torch.stack(returned(accelerated, 3, tmp_path))
+    for mixing, is_equal in ({"chebyshev": 3}, True), ({}, False):
+        run = fedsim.run(
+            topology={"kind": "path", "n": 3},
+            mixing=mixing,
+            problem=fedsim.Network(network(), clients=RECORDS),
+            algorithm={"kind": "gradient_tracking", "lr": 0.1},
+            schedule={"horizon": 3},
+        )
+        assert torch.allclose(models.mean(dim=0), flat(run.model()), atol=1e-12, rtol=0) == is_equal

@@ -72,6 +72,7 @@ class Adversary(Feature):
         self._server_model: torch.Tensor | None = None  # in a round of a custom method
 
     def join(self, run: Run) -> None:
+        self._run = run
         self._network = run.network
         self._has_channel = run.features.get("channel") is not None
         self._is_byzantine = self._attack.bad(run.layout.n)
@@ -134,7 +135,7 @@ class Adversary(Feature):
             raise Unsupported(f"adversary.nodes: node {first.at} is a part of the server. List other nodes")
         if isinstance(first, Attacked):
             self._n_requests_forged_in_advance = first.covers
-        elif self._n_requests_forged_in_advance:
+        elif self._n_requests_forged_in_advance and not self._run.continues_request:
             self._n_requests_forged_in_advance -= 1
             return pass_on(requests)
         self._request_number += 1

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from fedsim.components.factory import make
 from fedsim.errors import InputError, did_you_mean
+from fedsim.system.long_waits import announced_if_slow
 from fedsim.topology import sections
 from fedsim.topology.rates import cache
 from fedsim.topology.rates.affordable_sets import RateSet, SetKind, rate_set
@@ -207,7 +208,9 @@ def _optimal_rates(topology: Topology, constraints: RateSet, solver: Solver, pru
     was_cached = solution is not None
     if solution is None:
         began = time.perf_counter()
-        answer = optimise(topology, constraints, solver, prune)
+        what = f"optimal rates by an SDP, for {topology.n:,} nodes and {topology.m:,} edges"
+        with announced_if_slow(what, "use a rule such as rates.kind=metropolis"):
+            answer = optimise(topology, constraints, solver, prune)
         solution = _as_arrays(answer, seconds=time.perf_counter() - began)
         if not answer.was_interrupted:
             cache.save("rates", cache_key, solution)

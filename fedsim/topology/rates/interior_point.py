@@ -207,10 +207,10 @@ class _Point:
     def _move_primal(self, change: _Change) -> float:
         """Move the primal variables along a direction, and return the length of the step."""
         room = min(
-            _longest_step(self.arc_rates, change.arc_rates),
-            _longest_step(self.cap_slack, change.cap_slack),
-            _longest_step(self.resistance_slack, change.resistance_slack),
-            _longest_psd_step(self.spectral_slack, change.spectral_slack),
+            longest_step(self.arc_rates, change.arc_rates),
+            longest_step(self.cap_slack, change.cap_slack),
+            longest_step(self.resistance_slack, change.resistance_slack),
+            longest_psd_step(self.spectral_slack, change.spectral_slack),
         )
         length = min(1.0, _BOUNDARY_SHARE * room)
 
@@ -232,10 +232,10 @@ class _Point:
     def _move_dual(self, change: _Change) -> float:
         """Move the dual variables along a direction, and return the length of the step."""
         room = min(
-            _longest_step(self.rate_dual, change.rate_dual),
-            _longest_step(self.cap_dual, change.cap_dual),
-            _longest_step(self.resistance_dual, change.resistance_dual),
-            _longest_psd_step(self.spectral_dual, change.spectral_dual),
+            longest_step(self.rate_dual, change.rate_dual),
+            longest_step(self.cap_dual, change.cap_dual),
+            longest_step(self.resistance_dual, change.resistance_dual),
+            longest_psd_step(self.spectral_dual, change.spectral_dual),
         )
         length = min(1.0, _BOUNDARY_SHARE * room)
         self.spectral_dual = self.spectral_dual + length * change.spectral_dual
@@ -248,7 +248,7 @@ class _Point:
 def _newton_direction(point: _Point, mu: float) -> _Change:
     """Return Newton's direction that aims at `slack * dual = mu` for every constraint."""
     n = point.topology.n
-    transfer_resistances = _edge_pair_forms(point.laplacian_inverse, point.topology)  # K_P
+    transfer_resistances = edge_pair_forms(point.laplacian_inverse, point.topology)  # K_P
     slopes = transfer_resistances**2  # S: the resistance of the edge e falls with the rate of f at `slopes[e, f]`
     hessian = _newton_matrix(point, transfer_resistances, slopes)
     edge_rates, arc_rates, threshold, cap_multiple, new_cap_dual = _solve_newton_system(point, mu, hessian, slopes)
@@ -261,7 +261,7 @@ def _newton_direction(point: _Point, mu: float) -> _Change:
     resistance_slack = threshold + slopes @ edge_rates
     spectral_slack = weighted_laplacian(edge_rates, point.topology) - threshold * (np.eye(n) - 1 / n)
     # For matrices, X replaces the division by the slack. The last term is made symmetric, as the dual must stay so.
-    last_term = _symmetric_part(point.inverse_slack @ spectral_slack @ point.spectral_dual)
+    last_term = symmetric_part(point.inverse_slack @ spectral_slack @ point.spectral_dual)
     return _Change(
         arc_rates=arc_rates,
         threshold=threshold,
@@ -291,14 +291,14 @@ def _newton_matrix(point: _Point, transfer_resistances: Matrix, slopes: Matrix) 
 
     # 2 K_P o (B^T P Lap(p) P B), the Hessian of `p . resistances`
     inverse = point.laplacian_inverse
-    term = 2 * _edge_pair_forms(inverse @ weighted_laplacian(point.resistance_dual, topology) @ inverse, topology)
+    term = 2 * edge_pair_forms(inverse @ weighted_laplacian(point.resistance_dual, topology) @ inverse, topology)
     term *= transfer_resistances
     matrix += term
     del term
 
     # K_X o K_Y
-    term = _edge_pair_forms(point.inverse_slack, topology)
-    term *= _edge_pair_forms(point.spectral_dual, topology)
+    term = edge_pair_forms(point.inverse_slack, topology)
+    term *= edge_pair_forms(point.spectral_dual, topology)
     matrix += term
     return matrix
 
@@ -326,7 +326,7 @@ def _solve_newton_system(
     # contributes its `dual / slack`. Their signs in the column differ, as a higher threshold tightens only one of them.
     spectral_ratio = point.inverse_slack @ point.spectral_dual
     resistance_ratios = point.resistance_dual / point.resistance_slack
-    column = edge_quadratic_forms(_symmetric_part(spectral_ratio), topology) - slopes @ resistance_ratios
+    column = edge_quadratic_forms(symmetric_part(spectral_ratio), topology) - slopes @ resistance_ratios
     diagonal = float(np.trace(spectral_ratio) + resistance_ratios.sum())
     del spectral_ratio
 
@@ -376,18 +376,18 @@ def _solve_newton_system(
     return dw, dl, dt, dg, y
 
 
-def _edge_pair_forms(matrix: Matrix, topology: Topology) -> Matrix:
+def edge_pair_forms(matrix: Matrix, topology: Topology) -> Matrix:
     """Return `K = B^T matrix B`, `[edges, edges]`. The column of an edge in B is +1 and -1 at its ends."""
     u, v = topology.edges.T
     nodes_by_edges = (matrix[u] - matrix[v]).T
     return nodes_by_edges[u] - nodes_by_edges[v]
 
 
-def _symmetric_part(matrix: Matrix) -> Matrix:
+def symmetric_part(matrix: Matrix) -> Matrix:
     return 0.5 * (matrix + matrix.T)
 
 
-def _longest_step(x: Vector, dx: Vector) -> float:
+def longest_step(x: Vector, dx: Vector) -> float:
     """Return the largest step length for which `x` stays positive."""
     shrinking = dx < 0
     if not shrinking.any():
@@ -395,7 +395,7 @@ def _longest_step(x: Vector, dx: Vector) -> float:
     return float((-x[shrinking] / dx[shrinking]).min())
 
 
-def _longest_psd_step(matrix: Matrix, change: Matrix) -> float:
+def longest_psd_step(matrix: Matrix, change: Matrix) -> float:
     """Return the largest t for which `matrix + t * change` is positive semidefinite on vectors with sum 0.
 
     Like Laplacians, both matrices map the vector of ones to 0. On vectors with sum 0, `matrix` is positive definite.
