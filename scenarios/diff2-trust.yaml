@@ -4,8 +4,8 @@ claim: >-
   Noise that cancels along edges brings a torus of 64 nodes near a trusted server. On Adult at epsilon 0.3, with tuned
   steps, private gradient descent reaches the loss 0.327 with a server, 0.331 with pairwise noise against one curious
   node, and 0.375 with local noise. The nodes' test accuracies are 84.6 %, 84.0 % and 82.6 %, and a constant has 76.0 %:
-  `fedsim plot FOLDER --metric node_test_accuracy`. The nine mixings of a round send 18 times the server's bytes.
-  (Four minutes; first run `fedsim data get adult`.)
+  `fedsim plot FOLDER --metric node_test_accuracy`. The nine mixings of a round send 18 times the server's bytes. Six
+  accelerated steps reach the same loss. (Five minutes; first run `fedsim data get adult`.)
 seeds: 3
 topology: {kind: torus, rows: 8, columns: 8}
 problem:
@@ -48,6 +48,7 @@ variants:
     algorithm: {kind: dp_gd, eta: 0.5, clip_grad: 2.0}
   torus, local noise: {privacy.trust: local}
   torus, pairwise noise: {privacy.trust: pairwise}
+  torus, pairwise noise, accelerated: {privacy.trust: pairwise, mixing.chebyshev: auto}
 short:
   topology: {kind: torus, rows: 3, columns: 3}
   problem.data: {kind: breast_cancer, normalise: rows, bias: true, held_out: 0.2}
