@@ -65,7 +65,7 @@ def test_the_chances_of_matcha_give_the_connectivity_of_cvxpy(graph, budget):
 
 
 def test_a_long_path_gets_the_known_optimum_and_matcha_contracts():
-    """On a path, the weights 1/2 are the fastest (Boyd, Diaconis, Sun & Xiao, 2006). Both graphs exceed 60 nodes."""
+    """On a path, the weights 1/2 are the fastest. Both graphs exceed 60 nodes."""
     W = mixing_matrix(fedsim.Topology.from_networkx(nx.path_graph(80)), "fastest_mixing").toarray()
     assert 1 - np.linalg.eigvalsh(W)[-2] == pytest.approx(1 - np.cos(np.pi / 80), rel=2e-4)
     topology = fedsim.Topology.from_networkx(nx.random_regular_graph(6, 70, seed=1))
@@ -86,7 +86,7 @@ def test_too_large_graphs_are_rejected_before_any_dense_matrix(kind, graph):
     topology = fedsim.Topology.from_networkx(graph)
     tracemalloc.start()
     try:
-        with pytest.raises(InputError, match="at most 1,500 nodes and 6,000 edges"):
+        with pytest.raises(InputError, match=r"at most 1,500 nodes and 6,000 edges[.] Use (metropolis|matchings)"):
             build_mixing({"kind": kind}, topology)
         assert tracemalloc.get_traced_memory()[1] < 5e6
     finally:

@@ -192,12 +192,6 @@ def test_optimal_matrices_mix_faster_than_local_rules(tmp_path, monkeypatch):
     assert gaps[0] < gaps[1] <= gaps[2] * (1 + 1e-6)
 
 
-def test_large_graphs_are_pointed_from_cvxpy_to_metropolis():
-    """FDLA beyond what cvxpy can do is rejected with the alternative."""
-    with pytest.raises(InputError, match="metropolis"):
-        mixing_matrix(build("ring:200"), "fdla")
-
-
 def test_mixing_gap_by_lanczos_equals_the_dense_one(monkeypatch):
     """The sparse spectral gap agrees with the dense one."""
     matrix = mixing_matrix(build("random_regular:200,4,1"))
