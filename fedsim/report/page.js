@@ -237,7 +237,7 @@ function drawCurves() {
   $("curves").ariaLabel = `${label(metric)} against ${label(cost)}. The table next to it has the final values.`;
   plot("curves", x, y, [
     ["multi_line", others, { line_color: GREY, line_alpha: 0.45 }],
-    ["multi_line", level, { line_color: "#8b95a4", line_dash: [12, 3, 2, 3, 2, 3] }],
+    ["multi_line", level, { line_color: "#8b95a4", line_dash: "12 3 2 3 2 3" }],
     ["text", levelLabels, { ...LEVEL_LABEL, text: field("text") }],
     ["patches", bands, { fill_color: field("colour"), fill_alpha: 0.16, line_color: null }],
     ["multi_line", broken, { line_color: field("colour"), line_width: 1.5 }],

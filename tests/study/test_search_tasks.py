@@ -217,7 +217,7 @@ def test_a_repeated_study_loads_no_cell_and_proposes_none(alone, tmp_path, start
     with mock.patch.object(load, "variants_of", wraps=load.variants_of) as read:
         assert (n_proposals(), queue.waits) == (0, [])
     assert read.call_count == 4  # Variants and template are read before and after the survey of the problem.
-    next(tmp_path.glob("study/searches/searches/*")).write_text("{")
+    next(tmp_path.glob("study/tuning/searches/*")).write_text("{")
     assert (n_proposals() > 0, started) == (True, [])
     assert n_proposals(seeds=2) == 0
     assert n_proposals(select=STUDY["select"] | {"trials": 2}) > 0
@@ -302,5 +302,5 @@ def test_a_study_with_custom_code_repeats_removed_trials(tmp_path, monkeypatch):
     Path("shift_of_start.py").write_text("SHIFT = 1\n")
     task = SINGLE | {"baselines": [], "algorithm": {"kind": "mine.py:Mine"}, "select": {"metric": "loss", "trials": 2}}
     first = outcome(fedsim.sweep(task, folder="study"))
-    Path("study/searches/trials.jsonl").unlink()
+    Path("study/tuning/trials.jsonl").unlink()
     assert outcome(fedsim.sweep(task, folder="study")) == first

@@ -213,7 +213,7 @@ def test_an_error_in_ones_own_code_is_kept_with_its_traceback(tmp_path):
     (tmp_path / "s.yaml").write_text(yaml.safe_dump(BASE | {"algorithm": {"kind": "own.py:Breaks"}}))
     study = fedsim.sweep(tmp_path / "s.yaml", overrides={"sweep.algorithm.eta": [0.1, 0.3]}, folder=tmp_path / "out")
     assert [run.status for run in study.runs] == ["finished", "failed"]
-    assert study.runs[1].facts["error"] == "KeyError: 'my mistake'"
+    assert study.runs[1].facts["error"] == f"KeyError: 'my mistake' ({tmp_path / 'own.py'}, line 9)"
     assert any("own.py" in line for line in study.runs[1].facts["traceback"])
 
 
