@@ -48,7 +48,7 @@ def test_a_comparison_prints_little_besides_its_answer_and_table(printed):
     select = {"to": "distance=1e-3", "cost": "communications"}
     lines = printed("run", RUN | {"baselines": ["extra", "nids"], "select": select})
     assert len(lines) <= 12
-    assert {"dadao", "extra", "nids"} <= {line.split()[0] for line in lines if line}
+    assert {"dadao", "extra", "nids"} <= {line.split()[0].removesuffix("†") for line in lines if line}
     assert sum(line.startswith("saved") for line in lines) == 1
 
 

@@ -150,3 +150,33 @@ def test_rivals_with_the_same_penalty_are_judged_by_their_loss(tmp_path):
     answer = path(tmp_path, {"algorithm.eta": [0.04, 0.0001]}, sections={"report": WEIGHTS}, validation=0.3)
     assert answer.metric == "loss"
     assert [view.winner for view in answer.views] == ["eta=0.04"] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("metrics", "select", "compared"),
+    [
+        (["loss", "validation_loss"], None, ""),
+        (["loss", "validation_loss", "validation_mae"], None, "validation_mae"),
+        (["loss", "validation_loss"], {"metric": "validation_loss"}, "tuned"),
+    ],
+)
+def test_different_losses_are_not_ranked_by_a_loss(tmp_path, metrics, select, compared):
+    """The smallest delta has the lowest losses. So another score decides, or a note says that none does."""
+    data = {"kind": "diabetes", "normalise": "columns", "bias": True, "target": "max", "validation": 0.3}
+    sections = {
+        "topology": {"kind": "ring", "n": 3},
+        "problem": {"kind": "linear", "loss": "huber", "data": data},
+        "algorithm": {"kind": "nids"},
+        "schedule": {"horizon": 20},
+        "record": {"metrics": metrics},
+        "sweep": {"problem.loss.delta": [0.001, 1]},
+    }
+    answer = fedsim.answer(fedsim.run(sections | ({"select": select} if select else {}), folder=tmp_path))
+    assert any("Each loss has its own scale" in note for note in answer.notes) == (compared != "validation_mae")
+    if compared == "validation_mae":
+        assert answer.sentences[0].startswith("By the final validation mae, delta=1 has the lowest value")
+    elif not select:
+        assert answer.sentences == [
+            "By the final loss, there is no winner, because the variants have different losses."
+        ]
