@@ -24,7 +24,11 @@ def own_starts() -> dict[str, str]:
         # Nobody counts the starts, so each process is a new one. Containers repeat its number, and forks its token.
         starts[f"{_NAMED}{name}"] = f"{_PROCESS} {os.getpid()}"
     if number := env.get("SLURM_JOB_ID"):
-        starts[f"{_SLURM}{number} {env.get('SLURM_CLUSTER_NAME', '')}"] = env.get("SLURM_RESTART_COUNT") or FIRST
+        start = env.get("SLURM_RESTART_COUNT") or FIRST
+        # A job that a requeued one has submitted inherits its count, and may have the same after its own requeue.
+        if start != FIRST and (time := env.get("SLURM_JOB_START_TIME")):
+            start += f" at {time}"
+        starts[f"{_SLURM}{number} {env.get('SLURM_CLUSTER_NAME', '')}"] = start
     if "TORCHELASTIC_RUN_ID" in env and env.get("TORCHELASTIC_MAX_RESTARTS") != "0":
         # Many jobs share one id, such as the default "none". But each torchrun creates a folder with a random name for
         # the error files of all its attempts, unless the user has switched its logs off.
