@@ -12,12 +12,12 @@ from fedsim.scenario.shipped import shipped
 
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
-WITHOUT_DOWNLOAD = ["paper/dadao-graphs", "paper/diff2-rate", "paper/router-granite"]
+WITHOUT_DOWNLOAD = ["paper/dadao-graphs", "paper/router-granite"]
 
 
 def quoted(pattern):
     """Return the numbers at the groups of a pattern in the README."""
-    return [float(number) for number in re.search(pattern, README).groups()]
+    return [float(number.replace(",", "")) for number in re.search(pattern, README).groups()]
 
 
 def printed(scenario, folder):
@@ -42,11 +42,16 @@ def test_this_file_knows_the_scenarios_of_the_readme():
 @pytest.mark.slow
 @pytest.mark.long
 def test_the_first_examples_print_what_the_readme_shows(tmp_path):
-    """These are the table of `compare.yaml`, and the comment in the script."""
+    """These are the table of `compare.yaml`, and the comment in the script. The custom loss runs, too."""
     for text, name in re.findall(r"```\w+\n(# file: (\S+)\n.*?)```", README, re.DOTALL):
         (tmp_path / name).write_text(text)
     output = printed("compare.yaml", tmp_path)
     assert re.search(r"\$ fedsim run compare.yaml\n\.\.\.\n(.*?)```", README, re.DOTALL)[1] in output
+    old, new = re.search(r"In place of `(.*?)`, write `(.*?)`", README).groups()
+    (tmp_path / "hinge.yaml").write_text((tmp_path / "compare.yaml").read_text().replace(old, new))
+    done = cli("run", "hinge.yaml", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert "not reached" not in done.stdout
     script = re.search(r"```python\n(.*?)```", README, re.DOTALL)[1]
     done = subprocess.run([sys.executable, "-c", script], cwd=tmp_path, capture_output=True, text=True, check=True)
     assert f"  # {done.stdout.splitlines()[-1]}\n" in script
@@ -60,8 +65,8 @@ def test_the_sdp_saves_the_quoted_communications(tmp_path):
     output = printed("paper/dadao-graphs", tmp_path)
     assert re.search(r"^variant +communications to", output, re.MULTILINE)
     assert "not reached" not in output
-    saving = 100 * (1 - first_cell(output, "grid, SDP") / first_cell(output, "grid, uniform"))
-    assert [round(saving)] == quoted(r"optimal rates need (\d+) %")
+    costs = [first_cell(output, variant) for variant in ("grid, SDP", "grid, uniform")]
+    assert costs == quoted(r"needs ([\d,]+) communications with optimal rates, and ([\d,]+) with uniform")
 
 
 @pytest.mark.slow
@@ -77,8 +82,8 @@ def test_balancing_lowers_the_overload_as_quoted(tmp_path):
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-def test_diff2_has_the_quoted_slope(tmp_path, monkeypatch, capsys):
-    """No table shows a slope, so the output names the command that computes it."""
+def test_diff2_has_the_quoted_slopes(tmp_path, monkeypatch, capsys):
+    """The page on the papers quotes them. No table shows a slope, so the output names the command that computes it."""
     assert "`python -m benchmarks.papers diff2-rate FOLDER`" in printed("paper/diff2-rate", tmp_path)
     monkeypatch.syspath_prepend(ROOT)
     from benchmarks import papers
@@ -87,7 +92,5 @@ def test_diff2_has_the_quoted_slope(tmp_path, monkeypatch, capsys):
     papers.main("diff2-rate", str(tmp_path / "run"))
     medians = capsys.readouterr().out.partition("median errors")[2]
     slopes = [float(re.search(rf"^{name} .* (\S+)$", medians, re.MULTILINE)[1]) for name in ("DIFF2-GD", "DP-GD")]
-    assert [round(slope, 1) for slope in slopes] == [
-        *quoted(r"falls like n\^(-[\d.]+) with n records, against 1/n"),
-        -1,
-    ]
+    page = (ROOT / "docs" / "papers.md").read_text(encoding="utf-8")
+    assert "with the exponents {:.2f} and {:.2f} |".format(*slopes) in page
