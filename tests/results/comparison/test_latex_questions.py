@@ -75,5 +75,5 @@ def test_a_trimmed_frame_keeps_published_names_and_the_note_on_untuned_costs(tmp
     assert "ratio to EXTRA" in text
     assert "\nDGD" in text
     assert "nids" not in text.partition("bottomrule")[0].lower()
-    assert "The tuning has ignored gradients, in which equally good values can differ much." in text
-    assert "ignored" not in visible(fedsim.compare(result))
+    assert "and equally good values can differ much in other costs." in text
+    assert "equally good" not in visible(fedsim.compare(result))
