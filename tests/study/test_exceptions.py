@@ -1,5 +1,6 @@
 """A study says which exception its runs have raised, and spends no trials on what cannot succeed."""
 
+import json
 import time
 from dataclasses import dataclass
 
@@ -74,6 +75,25 @@ def test_a_variant_that_always_raises_ends_early_with_its_error(folder):
     table = latex(fedsim.compare(study))
     assert "err." in table
     assert "div" not in table
+    assert " of 5 seeds." in table
+    assert "confirm up to 5 trials of each on" in " ".join(done.stderr.split())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [["--no-plot"], ["--json"]])
+def test_a_plain_study_answers_for_the_other_variants_before_its_traceback(folder, options):
+    """The user learns that their results exist, and where. The JSON summary is printed once."""
+    variants = {"mine": {"algorithm.eta": 0.1}, "rival": {"algorithm": {"kind": "dgd", "eta": 0.1}}}
+    study = {key: STUDY[key] for key in ("topology", "problem", "algorithm", "schedule")} | {"variants": variants}
+    (folder / "s.yaml").write_text(yaml.safe_dump(study))
+    done = cli("run", "s.yaml", "--folder", "out", *options, cwd=folder)
+    assert done.returncode == 1
+    assert f'm.py", line {LINE}' in done.stderr
+    if "--json" in options:
+        assert "answer" in json.loads(done.stdout)
+    else:
+        assert "mine failed." in done.stdout
+        assert "saved    out" in done.stdout
 
 
 @pytest.mark.slow
