@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import time
@@ -128,10 +129,10 @@ kinds = pytest.mark.parametrize("kind", [pytest.param("mpi", marks=needs_mpi), w
 @pytest.mark.slow
 @kinds
 def test_a_rank_that_raises_ends_the_job_by_name(here, kind):
-    """The message names rank and error, the result says failed and why, what was observed is on disk."""
+    """The message names rank, error and line, the result says failed and why, what was observed is on disk."""
     done = launch(kind, 3, "run", "s.yaml", "algorithm.fails=20", "--folder", "out", "--json", cwd=here)
     assert done.returncode not in (0, 2)
-    assert "rank 2 of 3: ValueError: boom" in done.stderr
+    assert re.search(r"rank 2 of 3: ValueError: boom \(.*\.py, line \d+\)", done.stderr)
     result = fedsim.load(here / "out")
     assert result.status == "failed"
     assert "boom" in result.facts["error"]
