@@ -128,6 +128,7 @@ def in_small_font(comment: str, lines: Sequence[str]) -> str:
 
 def title_line(text: str) -> str:
     """Return a paragraph with the question of the next table. A comment would not reach the PDF."""
+    text = text.replace(" <= ", " \N{LESS-THAN OR EQUAL TO} ").replace(" >= ", " \N{GREATER-THAN OR EQUAL TO} ")
     return rf"\par\noindent {escaped(text)}\par\smallskip\noindent"
 
 

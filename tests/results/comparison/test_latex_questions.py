@@ -34,7 +34,7 @@ def test_a_reference_adds_the_ratios_of_the_final_values(tmp_path):
 @pytest.mark.parametrize(
     ("options", "title"),
     [
-        ({"columns": "bytes,gradients"}, "cost to loss"),
+        ({"columns": "bytes,gradients"}, r"cost to loss $\le$ 4"),
         ({"reference": "B"}, "Bytes sent to objective"),
         ({"at": "round=2", "columns": "loss,bytes"}, "value at round = 2"),
     ],
@@ -77,3 +77,10 @@ def test_a_trimmed_frame_keeps_published_names_and_the_note_on_untuned_costs(tmp
     assert "nids" not in text.partition("bottomrule")[0].lower()
     assert "and equally good values can differ much in other costs." in text
     assert "equally good" not in visible(fedsim.compare(result))
+
+
+def test_the_notes_are_not_indented(tmp_path):
+    """They are as wide as the line, so an indentation would push them into the margin."""
+    frame = fedsim.compare(three(tmp_path, question=TARGET), columns="bytes,gradients")
+    frame.attrs["notes"] = ["a note"]
+    assert r"\noindent\parbox{\linewidth}" in visible(frame)
