@@ -133,7 +133,7 @@ def test_weights_are_costs_where_asked_for(tmp_path):
     for file in ("gephi.csv", "matrix.npy"):
         plain = build({"file": file}, tmp_path)
         assert plain.costs is None
-        assert "eight makes their" in plain.notes[-1]
+        assert "set costs: weight" in plain.notes[-1].lower()
         assert build({"file": file, "costs": "weight"}, tmp_path).costs.max() > 1
     with pytest.raises(InputError, match="did you mean 'Weight'"):
         build({"file": "gephi.csv", "costs": "wieght"}, tmp_path)
