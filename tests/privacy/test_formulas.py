@@ -143,13 +143,13 @@ def test_the_statement_names_who_is_trusted():
     """A run without privacy has none, and a study names its unprotected runs."""
     facts = {"epsilon": 2.0, "delta": 1e-5, "unit": "record", "relation": "zero_out", "trust": "central", "noise": ""}
     assert statement({}) == []
-    assert "but not from the server" in statement({"privacy": facts | {"epsilon_server": math.inf}})[1]
-    assert "including the server" in statement({"privacy": facts | {"epsilon_server": 2.0}})[1]
-    study = {"runs": 3, "epsilon_of_private_runs": 4.0, "delta": 1e-5, "unprotected_runs": 1}
-    assert "no guarantee for the whole study" in statement({"privacy": study})[1]
+    assert "but not from the server" in statement({"privacy": facts})[1]
+    assert "including the server" in statement({"privacy": facts | {"trust": "local"}})[1]
+    study = facts | {"runs": 3, "epsilon_of_private_runs": 4.0, "unprotected_runs": 1}
+    assert "no guarantee for the whole study" in statement({"privacy": study})[-1]
 
 
 def test_the_statement_rounds_epsilon_up():
     """A rounded epsilon never claims more privacy than the exact one."""
-    study = {"runs": 3, "epsilon_of_private_runs": 10.0004, "delta": 1e-5, "unprotected_runs": 0}
+    study = {"runs": 3, "epsilon_of_private_runs": 10.0004, "delta": 1e-5, "unit": "record", "relation": "zero_out"}
     assert "(10.01, 1e-05)-DP" in statement({"privacy": study})[0]

@@ -299,7 +299,7 @@ class Counting(Shifted):
 
 
 @pytest.mark.parametrize("has_noise", [True, False])
-def test_a_resumed_run_keeps_its_samples_if_an_object_has_changed_but_repeats_no_noise(tmp_path, has_noise):
+def test_a_resumed_run_keeps_its_noise_and_its_samples_if_an_object_has_changed(tmp_path, has_noise):
     scenario = PRIVATE | BY_USERS | {"schedule": {"horizon": 12}}
     if not has_noise:
         del scenario["privacy"]
@@ -308,8 +308,9 @@ def test_a_resumed_run_keeps_its_samples_if_an_object_has_changed_but_repeats_no
     with pytest.raises(InterruptedError):
         fedsim.run(**scenario, problem=problem, folder=tmp_path / "run", progress=interrupt)
     assert problem.calls > 0
-    if has_noise:  # Nothing tells that the counter leaves the gradients as they are.
+    if has_noise:
         with pytest.raises(fedsim.InputError, match=r"repeat its noise with other inputs \(problem\)"):
-            fedsim.resume(tmp_path / "run", problem=problem)
-        problem = Counting(1.0)
-    assert fedsim.resume(tmp_path / "run", problem=problem).digest == whole.digest
+            fedsim.resume(tmp_path / "run", problem=Counting(2.0))
+    resumed = fedsim.resume(tmp_path / "run", problem=problem)
+    assert resumed.digest == whole.digest
+    assert resumed.facts.get("assumed_equal") == (["problem"] if has_noise else None)

@@ -225,7 +225,9 @@ def test_the_table_of_a_graph_beyond_the_sdp_has_the_local_rules():
 def test_the_table_says_that_the_solver_was_switched():
     """Beyond the nodes for cvxpy the note names the solver that was taken and why; a forced one needs no reason."""
     topology = build("ring:21")
-    assert any("interior_point" in n and "cvxpy is for up to 20 nodes" in n for n in rates_table(topology).notes())
+    assert any(
+        "interior_point" in n and "cvxpy is only used up to 20 nodes" in n for n in rates_table(topology).notes()
+    )
     forced = rates_table(topology, solver="surrogate")
     assert any("surrogate" in n and "up to 20" not in n for n in forced.notes())
 

@@ -170,7 +170,7 @@ class Approach:
         if step and suitable and suitable > 3 * step:
             overrides[methods.name_of_step(p)] = suitable
             factor *= step / suitable
-        mixing = methods.lazy_mixing(p) if overrides else []
+        mixing = methods.stable_mixing(p) if overrides else []
         if factor > 1:
             overrides["schedule.horizon"] = math.ceil(rounded(p.scenario.horizon * min(max(factor, 2), MOST_HORIZONS)))
         return [Finding(cause, overrides), *mixing]

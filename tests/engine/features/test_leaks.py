@@ -125,5 +125,6 @@ def test_the_note_on_a_leak_survives_a_resume(tmp_path):
     algorithm = Descent(send=interrupted_once)
     with pytest.raises(KeyboardInterrupt):
         fedsim.run(SCENARIO, algorithm=algorithm, checkpoint={"every": 2}, record={"every": 1}, folder=tmp_path)
-    (note,) = fedsim.resume(tmp_path, algorithm=algorithm).facts["notes"]
+    notes = fedsim.resume(tmp_path, algorithm=algorithm).facts["notes"]
+    (note,) = [note for note in notes if "could not compare these: algorithm" not in note]  # It has emptied its list.
     assert WITHOUT_NOISE in note
