@@ -1,4 +1,4 @@
-"""Six cheap objectives on four or five sites, in their natural units. `benchmarks.black_boxes` minimises them."""
+"""Ten cheap objectives on four or five sites, in their natural units. `benchmarks.black_boxes` minimises them."""
 
 from __future__ import annotations
 
@@ -62,7 +62,9 @@ SPACES = {
         "input_dropout": Range(0, 0.8),
     },
 }
-SITES = {"tree": 4, "ridge": 4, "seir": 5, "svr": 4, "drug": 4, "network": 4}
+for _name in ("bowl20", "bowl50", "valley20", "valley50"):
+    SPACES[_name] = {f"x{j}": Range(-5, 5) for j in range(int(_name[-2:]))}
+SITES = dict.fromkeys(SPACES, 4) | {"seir": 5}
 NOISY = ("network",)  # These take a generator as their third argument.
 
 
@@ -184,3 +186,25 @@ def network(x: np.ndarray, node: int, rng: np.random.Generator) -> float:
             tensor -= step * velocity
     probabilities = 0.5 + 0.5 * np.tanh(np.tanh(inputs[80:] @ weights[0]) @ weights[1] / 2)
     return float(np.mean((probabilities - labels[80:]) ** 2))
+
+
+# The sites of the large objectives have the same function, which each shifts by about 5 % of the box.
+CENTRES = _rng.uniform(-3, 3, 50) + _rng.normal(0, 0.5, (4, 50))
+ROTATIONS = {dim: np.linalg.qr(_rng.normal(size=(dim, dim)))[0] for dim in (20, 50)}
+
+
+def bowl(x: np.ndarray, node: int) -> float:
+    """Return a rotated quadratic with the condition number 100. The mean over the sites has the minimum 0."""
+    dim = len(x)
+    at_x, at_best = (ROTATIONS[dim] @ (point - CENTRES[node, :dim]) for point in (x, CENTRES[:, :dim].mean(axis=0)))
+    return float(np.mean(np.logspace(-1, 1, dim) * (at_x**2 - at_best**2)))
+
+
+def valley(x: np.ndarray, node: int) -> float:
+    """Return Rosenbrock's function, divided by the dimension."""
+    z = 1 + (x - CENTRES[node, : len(x)]) / 4
+    return float(np.mean(100 * (z[1:] - z[:-1] ** 2) ** 2 + (1 - z[:-1]) ** 2))
+
+
+bowl20 = bowl50 = bowl
+valley20 = valley50 = valley

@@ -80,7 +80,7 @@ class Ranking(OwnBlackBox):
         rows, count = points.shape[:2]
         ranks = np.full((rows, count), float(count))
         point_seeds = self.seeds_of(feasible_points, nodes)
-        with seeded(), torch.enable_grad():  # `seeded` restores the global random generators afterwards
+        with seeded():  # `seeded` restores the global random generators afterwards
             for row, node in enumerate(nodes.tolist()):
                 # One call ranks all points of a node, so it only needs the seed of the first point.
                 node_points = self.to_user_units(feasible_points[row].numpy())

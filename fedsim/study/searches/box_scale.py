@@ -42,7 +42,7 @@ def measure_scale(problem: Problem) -> dict[str, Any]:
     assert smooth.box is not None
     low, high = smooth.box
     points = torch.from_numpy(np.random.default_rng(0).uniform(low, high, (N_QUERIES, smooth.dim))).to(smooth.dtype)
-    with torch.no_grad(), seeded(0):
+    with seeded(0):
         values = smooth.values(points[None], np.zeros(1, np.int64))[0].tolist()
 
     finite = [*filter(math.isfinite, values)]

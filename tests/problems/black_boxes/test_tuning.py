@@ -162,16 +162,15 @@ class Training(BlackBox):
 
 @pytest.mark.parametrize("form", ["function", "class", "projection"])
 def test_code_that_differentiates_has_its_own_values(form):
-    """Queries, metrics and projections may call `backward`, even inside `no_grad`, and their results are detached."""
+    """Queries, metrics and projections may call `backward`, and their results are detached."""
     section = {"kind": "function", "function": "training.py:slope", "dim": 2}
     if form == "projection":
         section["constraints"] = {"kind": "projection", "function": "training.py:project"}
     x = torch.tensor([[0.2, 0.6]], dtype=torch.float64)
     expected = 3 * 0.2**3 + 3 * (0.25 if form == "projection" else 0.6) ** 3
     nodes = np.arange(3)
-    with torch.no_grad():
-        problem = Training(3, 2) if form == "class" else built(section)
-        results = [problem.loss(x, nodes), problem.values(x.expand(3, 1, 2), nodes)]
+    problem = Training(3, 2) if form == "class" else built(section)
+    results = [problem.loss(x, nodes), problem.values(x.expand(3, 1, 2), nodes)]
     results.append(problem.loss(x.clone().requires_grad_(), nodes))
     for values in results:
         assert values.numpy() == pytest.approx(expected)
@@ -180,8 +179,7 @@ def test_code_that_differentiates_has_its_own_values(form):
 def test_a_ranking_may_differentiate():
     """A ranking that calls `backward` orders its points."""
     problem = built({"kind": "ranking", "function": "training.py:rank", "dim": 1})
-    with torch.no_grad():
-        assert problem.values(torch.tensor([[[0.9], [0.1], [0.5]]]), np.arange(1)).tolist() == [[2, 0, 1]]
+    assert problem.values(torch.tensor([[[0.9], [0.1], [0.5]]]), np.arange(1)).tolist() == [[2, 0, 1]]
 
 
 SETTINGS = """PATH CUDA_VISIBLE_DEVICES OMPI_MCA_btl OMPI_ALLOW_RUN_AS_ROOT PMIX_MCA_gds PRTE_MCA_plm PMIX_PREFIX
