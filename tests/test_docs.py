@@ -26,6 +26,7 @@ WRITTEN = [
         "channel",
         "cluster",
         "custom-algorithms",
+        "custom-problems",
         "execution",
         "files",
         "glossary",
@@ -41,7 +42,7 @@ WRITTEN = [
 ]
 # The pages of the core follow one example, so they run in one folder. Every other page stands alone.
 SEQUENCES = {"core": CORE} | {
-    page.stem: [page]
+    page.stem if page.parent.name != "reference" else f"reference-{page.stem}": [page]
     for page in (ROOT / "README.md", *sorted((DOCS / "guide").glob("*.md")), *WRITTEN)
     if page not in CORE and any(language in ("python", "console") for language, _ in BLOCK.findall(page.read_text()))
 }

@@ -21,6 +21,7 @@ from fedsim.certify.recursion import Recursion, extract
 from fedsim.certify.rounds import Assumptions, RoundInequalities
 from fedsim.components.factory import build
 from fedsim.errors import InputError, Unsupported
+from fedsim.problems.gradient_noise import gradient_noise_of
 from fedsim.runtime.pacing import pacing_warnings, slowdown
 from fedsim.runtime.prepared import Prepared
 from fedsim.scenario.overrides import override
@@ -357,6 +358,8 @@ def read(p: Prepared, changing: bool = False) -> Case:
         raise Unsupported("certify: Byzantine nodes do not follow the method. Remove adversary")
     if p.scenario.imperfect_channel:
         raise Unsupported("certify: certificates assume that all messages arrive unchanged. Remove channel")
+    if gradient_noise_of(p.problem):
+        raise Unsupported("certify: certificates need exact gradients. Remove problem.gradient_noise")
     if p.problem.weak_convexity:
         raise Unsupported("certify: problem.composite is not convex. Certificates need a convex term")
     if changing and p.setting.mixing is None:

@@ -155,14 +155,14 @@ def _role(candidate: Any) -> str:
 def _is_kind_of_problem(kind: Any) -> bool:
     """Return whether the `kind` of a section describes a problem, and not an algorithm.
 
-    It may be the name of a built-in kind, a custom class, or a reference to one such as `file.py:Name`.
+    It may be the name of a built-in kind, a custom class or function, or a reference to one such as `file.py:Name`.
     """
-    is_custom = isinstance(kind, type) or ":" in str(kind)
+    is_custom = callable(kind) or ":" in str(kind)
     if not is_custom:
         return kind in registry.kinds("problem")
     # The registry loads a custom class under any section, and the class itself then shows what it is.
     cls = registry.find("algorithm", kind, Path.cwd())
-    return isinstance(cls, type) and issubclass(cls, Problem)
+    return issubclass(cls, Problem) if isinstance(cls, type) else callable(cls)
 
 
 def _problem(sections: dict[str, Any], overrides: Sequence[str] | dict[str, Any]) -> Problem:

@@ -120,7 +120,7 @@ class Approach:
         if self._may_lack_optimum() and not (losses and losses[-1] > losses[0] / 3):
             return []
         # With few points, the noise of minibatches could look like progress.
-        fewest = 3 if p.algorithm.declared_batch is None else 5
+        fewest = 3 if p.has_exact_gradients else 5
         n_points = max(fewest, sum(2 * mark >= N_MARKS for mark in self._by_mark))
         if len(self._by_mark) < n_points:
             return []
@@ -166,7 +166,7 @@ class Approach:
         overrides: dict[str, Any] = {}
         step = methods.step_of(methods.as_given(p))
         # A larger step would raise the floor of any noise.
-        suitable = step and p.algorithm.declared_batch is None and methods.suitable_step(p, p.setting.L)
+        suitable = step and p.has_exact_gradients and methods.suitable_step(p, p.setting.L)
         if step and suitable and suitable > 3 * step:
             overrides[methods.name_of_step(p)] = suitable
             factor *= step / suitable
