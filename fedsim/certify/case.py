@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.algorithm import DynamicsAlgorithm, SyncAlgorithm
 from fedsim.api.frozen import field_values
+from fedsim.api.problem import gradient_noise_of
 from fedsim.certify import events
 from fedsim.certify.certificate import DIGITS, SLOWEST, Inequalities, fastest
 from fedsim.certify.decomposition import ExactRecursion, Interval, rests_at_optimum, split
@@ -21,7 +22,6 @@ from fedsim.certify.recursion import Recursion, extract
 from fedsim.certify.rounds import Assumptions, RoundInequalities
 from fedsim.components.factory import build
 from fedsim.errors import InputError, Unsupported
-from fedsim.problems.gradient_noise import gradient_noise_of
 from fedsim.runtime.pacing import pacing_warnings, slowdown
 from fedsim.runtime.prepared import Prepared
 from fedsim.scenario.overrides import override

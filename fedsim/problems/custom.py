@@ -11,7 +11,6 @@ import copy
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
-from numbers import Real
 from pathlib import Path
 from typing import Any
 
@@ -155,11 +154,11 @@ def _fill_in_constants(problem: Problem, spec: Mapping[str, Any]) -> list[str]:
     """
     notes = []
     for name in "L", "mu":
-        given = spec.get(name)
+        given: Any = spec.get(name)
         if given is None:
             continue
         own = getattr(problem, name)
-        if not (isinstance(given, Real) and 0 <= given < math.inf and (given or name == "mu")):
+        if not (isinstance(given, int | float) and 0 <= given < math.inf and (given or name == "mu")):
             reason = "it is no valid constant" if own is None else ""
         elif own is not None:
             reason = "" if np.allclose(own, given, rtol=1e-12, atol=0) else f"the problem has its own {name}"

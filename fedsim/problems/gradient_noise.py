@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from fedsim.api.problem import Problem, smooth_part
 from fedsim.api.ranges import NonNegativeFloat, Positive
 from fedsim.errors import InputError
 
@@ -35,8 +34,3 @@ def noise_of_key(value: float | GradientNoise) -> GradientNoise | None:
     """Return the noise for a value of the key, or None if its scale is 0."""
     noise = value if isinstance(value, GradientNoise) else GradientNoise(value)
     return noise if noise.scale else None
-
-
-def gradient_noise_of(problem: Problem) -> GradientNoise | None:
-    """Return the noise that fedsim adds to the gradients of a problem, if any."""
-    return smooth_part(problem)._gradient_noise
