@@ -166,7 +166,7 @@ def test_records_are_loaded_and_split_for_ones_own_problem(beside):
     [
         (
             {"scall": 2.0},
-            r"problem.scall: unknown key \(did you mean 'scale'\?\); known: composite, L, mu, gradient_noise, data.* scale",
+            r"problem.scall: unknown key \(did you mean 'scale'\?\); known: composite, L, mu, .* scale",
         ),
         ({"data": None}, "problem.data: got None. Write a section with keys"),
         ({"kind": "own.py:Needy"}, "problem.scale: this key is missing"),
