@@ -60,7 +60,7 @@ def test_a_diverging_run_stops_with_its_cause_and_keeps_its_metrics(tmp_path):
         ({"start": {"kind": "normal"}, "algorithm": {"kind": "dadao", "init": "theorem4"}}, "needs a common start"),
         ({"topology": {"kind": "server", "n": 6}}, "rates"),
         ({"stop": {"stationarity": 1e-3}}, "stop.stationarity: this run does not record it"),
-        ({"record": {"metrics": ["test_perplexity"]}}, "'test_perplexity' is unknown.*perplexity a cross-entropy"),
+        ({"record": {"metrics": ["test_perplexity"]}}, "'test_perplexity' is unknown.*on held-out records"),
         ({"record": {"step": 0.1}}, "record.step: only the metric stationarity uses it"),
         (
             {"problem": {"kind": "consensus", "values": [[0.0]] * 6}, "record": {"metrics": ["relative_error"]}},

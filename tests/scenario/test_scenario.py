@@ -176,7 +176,10 @@ stop: {distanc: 1e-3}
         ("problem: {kind: quadratic, normalise: rows}", "problem.normalise: unknown key"),
         ("problem: {kind: ridge, l2: 1, data: 3}", "problem.data: got 3. Write a section with keys"),
         ("problem: {kind: ridge, l2: 1}", "problem.data: this key is missing"),
-        ("problem: {kind: quadratic, data: {kind: iris}}", "problem.data: unknown key; known: composite, L, mu, dim"),
+        (
+            "problem: {kind: quadratic, data: {kind: iris}}",
+            "problem.data: unknown key; known: composite, L, mu, gradient_noise, dim",
+        ),
         ("problem: {kind: ridge, l2: 1, data: diabetes, partition: dirichlet}", "partition.alpha: this key is missing"),
         ("start: {kind: given}", "start.value: this key is missing. Give numbers [dim]"),
         ("start: {value: [1, 2, 3]}", "start.value: kind 'zeros' does not use this key. Remove it, or use kind: given"),
