@@ -261,6 +261,15 @@ def test_wrong_noise_is_refused(noise, algorithm, message):
 
 
 @pytest.mark.slow
+def test_the_advice_for_a_failed_run_names_the_noise():
+    """It does not blame correct constants."""
+    problem = {"kind": "consensus", "dim": 20, "L": 1, "mu": 1, "gradient_noise": 50}
+    result = fedsim.run(topology=RING, problem=problem, algorithm={"kind": "dadao"}, schedule={"horizon": 30})
+    assert "assume exact gradients" in " ".join(result.facts["notes"])
+    assert "advice" not in result.facts
+
+
+@pytest.mark.slow
 def test_noisy_gradients_get_no_certificate():
     """A proof for exact gradients would promise convergence to the optimum."""
     scenario = {"topology": RING, "problem": RIDGE | {"gradient_noise": 1}, "schedule": {"horizon": 5}}
