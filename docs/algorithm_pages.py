@@ -74,7 +74,7 @@ def page(kind: str) -> str:
         lines += table(own, lambda key: _linked(key.name) if key.name in with_sections else f"`{key.name}`")
     if common:
         lines += [f"Common keys: {', '.join(map(_with_default, common))}.", ""]
-    return "\n".join([*lines, "## Scenarios", "", *scenarios(kind), ""])
+    return "\n".join([*lines, *scenarios(kind)])
 
 
 def _linked(name: str) -> str:
@@ -139,7 +139,7 @@ def _group_of(kind: str, cls: type) -> str:
 
 
 def scenarios(kind: str) -> list[str]:
-    """Return links to the shipped scenarios that run this algorithm. Each begins with its claim."""
+    """Return the section with links to the shipped scenarios that run this algorithm, if any. Each begins with its claim."""
     links = []
     for file, content in _shipped().items():
         changes = (v or {} for v in (content.get("variants") or {}).values())
@@ -149,8 +149,8 @@ def scenarios(kind: str) -> list[str]:
         if kind in kinds:
             links.append(f"[{file.stem}](../../{file.relative_to(ROOT)})")
     if not links:
-        return ["No scenario of fedsim uses this algorithm yet."]
-    return [f"{', '.join(links)}. [The suite](../suite/README.md) compares tuned methods."]
+        return []
+    return ["## Scenarios", "", f"{', '.join(links)}. [The suite](../suite/README.md) compares tuned methods.", ""]
 
 
 @cache

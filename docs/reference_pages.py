@@ -222,6 +222,9 @@ def command_line_page() -> str:
         sentence = " ".join(subcommand.help.split()).partition(". ")[0].removesuffix(".")
         line = f"* [`{name}`](#fedsim-{name}): {sentence}."
         text = re.sub(rf"^\* `{name}`: .*$", lambda _, line=line: line, text, flags=re.MULTILINE)
+    # Every command has `--help`, so only the first list names it.
+    first, option, rest = text.partition("* `--help`: Show this message and exit.\n")
+    text = first + option + rest.replace(option, "").replace("**Options**:\n\n\n", "")
     return f"# Command line\n\n{text.partition(chr(10))[2].strip()}\n"
 
 

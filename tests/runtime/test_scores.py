@@ -192,7 +192,7 @@ def test_a_metric_of_a_custom_problem_has_one_direction(tmp_path, name):
     axes = {"sweep": {"algorithm.eta": [0.1, 0.5]}}
     tuned = fedsim.sweep(common | axes, select={"metric": name, "seeds": 1}, folder=tmp_path / "tuned")
     assert tuned.facts["select"]["choices"][0]["cell"] == {"algorithm.eta": 0.5}
-    assert ": eta=0.5 (" in conclusion(tuned.tuning, name, "round")
+    assert ", eta=0.5 has the " in conclusion(tuned.tuning, name, "round")
 
 
 @pytest.mark.slow

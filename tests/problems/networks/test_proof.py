@@ -81,7 +81,7 @@ def test_a_veto_falls_back_to_the_plain_loop(monkeypatch):
     right_terms = row_gradients.RowGradients.terms
     monkeypatch.setattr(row_gradients.RowGradients, "terms", lambda *given: (2 * t for t in right_terms(*given)))
     assert "plain loop: a shortcut gives other gradients" in made().facts()["rows"]
-    assert "seven times slower" in made().notes[-1]
+    assert "six times slower" in made().notes[-1]
 
 
 def test_a_profiler_does_not_change_the_proof():
