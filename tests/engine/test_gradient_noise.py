@@ -277,3 +277,13 @@ def test_noisy_gradients_get_no_certificate():
     done = cli("certify", "s.yaml", cwd=Path())
     assert done.returncode
     assert "Remove problem.gradient_noise" in done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("problem", bowls(20, 1.0), ids=["compiled", "custom"])
+@pytest.mark.parametrize(("eta", "is_unstable"), [(0.2, False), (0.3, True)])
+def test_a_noise_floor_around_the_start_is_no_divergence(problem, eta, is_unstable):
+    """From the minimiser, noise spreads the models. Only above the step 2/9 does their spread keep growing."""
+    algorithm = {"kind": "decentralized_sgd", "eta": eta, "order": "mix_first"}
+    result = fedsim.run(topology=RING, problem=problem, algorithm=algorithm, schedule={"horizon": 60})
+    assert result.facts["diverged"] == is_unstable
