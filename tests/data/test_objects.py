@@ -201,7 +201,7 @@ def test_a_notebook_shows_the_numbers_and_what_is_wrong_with_them(tmp_path):
     study = fedsim.run(scenario, algorithm=algorithm, variants=two, folder=tmp_path / "study")
     shown = study._repr_mimebundle_()
     assert sorted(line[:2] for line in shown["text/plain"].splitlines()[4:6]) == ["a ", "b "]
-    assert "<strong>Final squared distance" in shown["text/html"]
+    assert "<strong>By the final distance" in shown["text/html"]
     assert 'src="data:image/png;base64,' in shown["text/html"]
 
 
