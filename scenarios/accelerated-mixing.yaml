@@ -11,7 +11,6 @@ problem:
   l2: 0.1
   composite: {kind: l1, weight: 0.02}
   data: {kind: breast_cancer, normalise: columns}
-algorithm: {kind: dproxsgt}
 baselines: [dproxsgt, nids, extra]  # each with and without acceleration
 schedule: {horizon: 1000}
 record: {every: 5, metrics: [distance]}
