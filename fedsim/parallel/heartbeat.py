@@ -52,11 +52,13 @@ HEADER = struct.Struct("<cq??qi")
 ALIVE = b"a"
 FAILED = b"f"
 DIVERGED = b"d"  # a failure because the run has diverged
+RAISED = b"r"  # describes the exception that will end the job
 BYE = b"b"
 POLL = b"p"
 MAX_TEXT_BYTES = 4096  # largest length of the text of a message
 _STANDARD_ERROR = 2
 _SECONDS_TO_BE_ENDED = 5.0  # how long a rank waits for rank 0 to end the job, after it has reported a failure
+_SECONDS_FOR_RANK_0 = 1.0  # how long a rank waits for rank 0 to meet the same exception, and to close its files
 
 
 class Watch:
@@ -70,6 +72,7 @@ class Watch:
     Attributes:
         on_failure: function that is called with the error message before the job ends, for example to write the result.
             Rank 0 calls it. If rank 0 has failed, the other ranks do.
+        on_exception: function that rank 0 calls after `on_failure`, if any rank has called `describe_exception`.
         read_progress: returns a number that changes while this rank works. It is None between phases.
         is_strict: whether the user has set the timeout, so that it also ends a rank that blocks outside the rounds.
         host_suffix: host of this rank for messages, ` (NAME)`. It is empty on the host of rank 0.
@@ -83,6 +86,8 @@ class Watch:
         self._host_name = socket.gethostname()
         self._launcher_pid = os.getppid()
         self.on_failure: Callable[[str, bool], None] = lambda message, has_diverged: None
+        self.on_exception: Callable[[str], None] = lambda description: None
+        self._exception = ""
         self.read_progress: Callable[[], int] | None = None
         self.is_strict = False
         self._may_block = False
@@ -125,6 +130,14 @@ class Watch:
             yield
         finally:
             self.read_progress, self._may_block = outer
+
+    def describe_exception(self, description: str) -> None:
+        """Pass a text to `on_exception` of rank 0, which may be the only rank that sees the folder of the run."""
+        if self._transport.rank == 0:
+            self._exception = description
+        else:
+            time.sleep(_SECONDS_FOR_RANK_0)
+            self._send_to_peers(RAISED, description.encode()[:MAX_TEXT_BYTES])
 
     def fail(self, message: str, has_diverged: bool = False) -> None:
         """Have rank 0 end the job with this message.
@@ -284,6 +297,8 @@ class Watch:
             peer.request = heartbeat.text
             if is_leader and heartbeat.is_waiting:
                 self._end_job_if_requests_differ(peer)
+        elif heartbeat.kind == RAISED:
+            self._exception = heartbeat.text
         elif heartbeat.kind in (FAILED, DIVERGED):
             if is_leader:
                 self._end_job(heartbeat.text, culprit=None, has_diverged=heartbeat.kind == DIVERGED)
@@ -355,6 +370,8 @@ class Watch:
         def record() -> None:
             with contextlib.suppress(Exception):
                 self.on_failure(message, has_diverged)
+                if self._exception:
+                    self.on_exception(self._exception)
 
         # The disk on which a rank is stuck may block this record, too.
         recorder = threading.Thread(target=record, daemon=True)

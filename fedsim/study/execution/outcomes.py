@@ -59,12 +59,17 @@ def note_failure(folder: Path, error: Exception) -> None:
         # The machine is not to blame, so the study accepts the failure as the result of this run (`is_result`).
         facts |= {"status": "failed", "error": error_text, "is_result": True, "refused": was_refused}
         if not (was_refused or isinstance(error, Diverged)):
-            # Messages may quote values, so the class and the place identify an exception.
-            facts["exception"] = f"{type(error).__name__} in {own_line(error)}"
-            facts["error"] += f" ({own_line(error)})" if is_unexpected else ""
+            facts |= facts_of_exception(error)
     if is_unexpected:
         facts["traceback"] = traceback.format_exception(error)
     files.write_run(facts)
+
+
+def facts_of_exception(error: Exception) -> dict[str, str]:
+    """Return the entries of `run.json` on an exception. Messages may quote values, so class and place identify it."""
+    name, place = type(error).__name__, own_line(error)
+    text = str(error) if isinstance(error, FedsimError) else f"{name}: {error} ({place})"
+    return {"error": text, "exception": f"{name} in {place}"}
 
 
 def has_failed_by_own_fault(folder: Path) -> bool:
