@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 import yaml
-from support.launching import cli
+from support.launching import cli, launch
 
 import fedsim
 from fedsim.cli import progress
@@ -60,14 +60,14 @@ def trials_of(study, variant):
 
 @pytest.mark.slow
 def test_a_variant_that_always_raises_ends_early_with_its_error(folder):
-    """It has five trials and one reported run, the rival is tuned as usual, and nothing is called divergence."""
+    """It has seven trials and one reported run, the rival is tuned as usual, and nothing is called divergence."""
     (folder / "s.yaml").write_text(yaml.safe_dump(STUDY))
     done = cli("run", "s.yaml", "--folder", "out", "--no-plot", cwd=folder)
     study = fedsim.load(folder / "out")
     assert done.returncode == 1
     first_error, last_error = " ".join(done.stderr.split()).split("fedsim: the runs of Faulty have no result")
     assert all(f"m.py, line {LINE})" in text and "KeyError" in text for text in (first_error, last_error))
-    assert len(trials_of(study, "Faulty")) == 5
+    assert len(trials_of(study, "Faulty")) == 7
     assert [run.variant for run in study.runs] == ["Faulty", *["dgd"] * 5]
     assert "Faulty failed." in done.stdout
     assert "untuned: eta=" in done.stdout
@@ -106,6 +106,38 @@ def test_an_exception_of_large_steps_is_printed_once_and_ends_nothing(folder):
     assert done.stderr.count("KeyError") == 1
     assert sum(run.ending.has_raised for run in study.tuning.runs) > 2
     assert [run.status for run in study.runs] == ["finished"] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("low", "above"), [(0, [0.0, 1.0]), (0.05, {"around": 0.04}), (0, [1e-4])])
+def test_a_search_only_gives_up_after_other_values_and_tiny_steps(folder, low, above):
+    """A later choice, another value of a second number, or a thousandth of the first step avoids the exception."""
+    sections = {key: STUDY[key] for key in ("topology", "problem", "schedule")}
+    study = fedsim.run(
+        sections,
+        algorithm={"kind": "m.py:Faulty"},
+        sweep={"algorithm.eta": {"around": 0.1, "low": low}, "algorithm.above": above},
+        select={"metric": "distance", "trials": 30},
+    )
+    assert study.runs[0].status == "finished"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "ranks"), [("mpi", "01"), ("mpi", "1"), ("torch", "0")])
+def test_a_job_continues_after_a_trial_that_raises(folder, kind, ranks):
+    """Whichever rank raises, the trial is a failure, which only a single process tries again."""
+    rank = 'os.environ.get("OMPI_COMM_WORLD_RANK") or os.environ.get("PMI_RANK") or os.environ.get("RANK", "")'
+    (folder / "m.py").write_text("import os" + METHODS.replace("if k == 3", f"if ({rank}) in {ranks!r} and k == 3"))
+    study = {key: STUDY[key] for key in ("topology", "problem", "schedule")}
+    study |= {"algorithm": {"kind": "m.py:Faulty", "above": 0.2}, "select": {"metric": "distance", "trials": 3}}
+    (folder / "s.yaml").write_text(yaml.safe_dump(study | {"sweep": {"algorithm.eta": {"around": 0.1}}}))
+    assert launch(kind, 2, "run", "s.yaml", "--folder", "out", "--no-plot", cwd=folder).returncode
+    resumed = launch(kind, 2, "resume", "out", "--no-plot", cwd=folder)
+    assert resumed.returncode == 0, resumed.stderr
+    assert "One process would try it again" in " ".join(resumed.stderr.split())
+    (failed,) = [run for run in fedsim.load("out").tuning.runs if run.ending.has_raised]
+    assert failed.facts["error"].startswith("KeyError: 0.4 (")
+    assert failed.facts["exception"].endswith(f"m.py, line {LINE}")
 
 
 @pytest.mark.slow

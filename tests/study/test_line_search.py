@@ -4,8 +4,10 @@ import math
 
 import pytest
 
+import fedsim
 from fedsim import Around, InputError
 from fedsim.scenario.grid import Range
+from fedsim.study.searches.line_search import is_enclosed
 from fedsim.study.searches.surrogate_search import LINE_TRIALS, next_cell
 
 
@@ -139,3 +141,42 @@ def test_a_factor_of_the_step_only_moves_after_the_other_numbers(others):
     best, *_ = searched({"step": Around(0.1), "factor": Around(1.0, multiplies_step=True), **others}, error)
     assert factors[:24] == [1] * 24
     assert error(**best) < 1.3
+
+
+def test_every_line_search_has_a_trial_on_each_side_of_its_best_cell():
+    """The share of a choice is three trials, but the best step of the last one is far below those of the others."""
+    best_steps = [0.1] * 8 + [1e-4]
+
+    def error(eta, form):
+        return abs(math.log2(eta / best_steps[form])) - 0.1 * form
+
+    cells = searched({"eta": Around(0.1), "form": tuple(range(9))}, error, trials=100)
+    assert cells[0] == {"eta": pytest.approx(1e-4, rel=0.1), "form": 8}
+    for form in range(9):
+        steps = [cell["eta"] for cell in cells if cell["form"] == form]
+        assert min(steps) < steps[0] < max(steps)
+
+
+def test_only_trials_with_the_same_choices_and_limits_enclose_a_cell():
+    """Otherwise, a search whose budget has ended gets the mark of an unsettled one."""
+    axes = {"eta": Around(0.1, high=0.4), "form": ("a", "b")}
+    tried = [{"eta": eta, "form": form} for eta, form in ((0.05, "a"), (0.1, "b"), (0.2, "b"), (0.4, "b"))]
+    assert [is_enclosed(axes, cell, tried) for cell in tried] == [False, False, True, True]
+
+
+@pytest.mark.slow
+def test_a_trial_that_oscillates_does_not_lead_the_search_to_larger_steps(tmp_path):
+    """The step 2.5 of the order semi_atc needs 7,290 communications. Steps near 6 oscillate, and never arrive."""
+    data = {"kind": "breast_cancer", "normalise": "columns"}
+    study = fedsim.run(
+        topology={"kind": "ring", "n": 30},
+        mixing={"chebyshev": "auto"},
+        problem={"kind": "logistic", "l2": 0.1, "composite": {"kind": "l1", "weight": 0.02}, "data": data},
+        algorithm={"kind": "dproxsgt"},
+        baselines=[],
+        select={"to": "distance=1e-8", "cost": "communications"},
+        schedule={"horizon": 600},
+        record={"every": 1, "metrics": ["distance"]},
+        folder=tmp_path / "study",
+    )
+    assert study.runs[0].last("communications") <= 1.15 * 7290

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING
 
 from fedsim.algorithms.spaces import step_key
 from fedsim.results.result import Result
+from fedsim.scenario.grid import Axes, count_values
 from fedsim.scenario.learning_rate import LR
 from fedsim.study.rank_agreement import on_root
 from fedsim.study.searches.octaves import scale_of
 
 if TYPE_CHECKING:
-    from fedsim.scenario.grid import Axes
     from fedsim.scenario.scenario import Scenario
 
 LEAST_RAISING_TRIALS = 5
-SMALL_STEP_OCTAVES = 4.0  # below the start of the search
+SMALL_STEP_OCTAVES = 12.0  # below the start of the search
 
 
 class TrialBudget:
@@ -31,10 +31,14 @@ class TrialBudget:
         self._n_refused = 0
         self._exceptions: set[str | None] = set()  # None stands for a run without one.
         self._had_small_step = False
+        self._tried: dict[str, set[str]] = {key: set() for key in axes}
 
     def spend(self, runs: Sequence[Scenario]) -> None:
         """Count a trial that has ended. It has no runs if its method has rejected its values."""
         endings = on_root(lambda: [_ending_of(Result(self._folder / run.folder)) for run in runs])
+        for run in runs:
+            for key, values in self._tried.items():
+                values.add(repr(run.cell[key]))
         if all(was_refused for was_refused, _ in endings):
             self._n_refused += 1
             return
@@ -45,9 +49,13 @@ class TrialBudget:
 
     @property
     def keeps_raising(self) -> bool:
-        """Whether all trials have raised the same exception, which a large step size therefore does not explain."""
+        """Whether all trials have raised the same exception, although they had a small step and varied every key."""
         is_same = len(self._exceptions) == 1 and None not in self._exceptions
-        return is_same and self._had_small_step and self._n_started >= LEAST_RAISING_TRIALS
+        has_varied_all = all(
+            len(self._tried[key]) >= (len(axis) if isinstance(axis, tuple) else min(count_values(axis), 2))
+            for key, axis in self._axes.items()
+        )
+        return is_same and has_varied_all and self._had_small_step and self._n_started >= LEAST_RAISING_TRIALS
 
     @property
     def remaining(self) -> int:
