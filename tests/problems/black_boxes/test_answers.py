@@ -109,6 +109,19 @@ def test_without_the_values_of_all_clients_the_preset_keeps_the_last_point(optio
         fedsim.run(scenario(algorithm=FEW | options | {"returned": "best"}, **sections))
 
 
+def test_the_preset_keeps_the_last_point_of_a_function_that_names_the_round():
+    """Its level may rise, so that an early point has the lowest value. An explicit `best` stays."""
+    problem = {"kind": "function", "function": lambda x, node, round: bowl(x, node) + round, "dim": 3}
+    formula = fedsim.Formula(lambda node, x, round: (x**2).sum() + round, 3, {"x": 3})
+    for objective, keys, expected in (
+        (problem, {}, "last"),
+        (formula, {}, "last"),
+        (problem, {"returned": "best"}, "best"),
+    ):
+        run = fedsim.run(scenario(algorithm=FEW | keys, rounds=1) | {"problem": objective})
+        assert run.facts["parameters"]["returned"] == expected
+
+
 def test_objects_keep_an_explicit_last_and_graphs_refuse_best():
     """The preset only replaces a missing value."""
     for keys, expected in [({}, "best"), ({"returned": "last"}, "last")]:
