@@ -27,6 +27,7 @@ HINT_BY_OBSOLETE_KEY = {
 # Types of errors for a value that should be a section, and for one that should be any collection.
 _EXPECTS_SECTION = ("dataclass_type", "model_attributes_type")
 _EXPECTS_COLLECTION = ("list_type", "dict_type", *_EXPECTS_SECTION)
+_PATTERNS_OF_CUSTOM_CODE = (".+:.+", r".:[A-Za-z_]\w*$")
 # How badly a value fits a type, from best to worst. A text in place of a number is a smaller mistake than a list.
 _SAME_TYPE, _OTHER_SCALAR_TYPE, _OTHER_STRUCTURE = range(3)
 
@@ -71,7 +72,8 @@ def _errors_of_closest_types(items: Sequence[Mapping[str, Any]], given: Any) -> 
             continue
         member, *keys_inside_member = location[n_keys:]
 
-        if keys_inside_member or not item["type"].endswith(("_type", "literal_error")):
+        is_other_type = item["type"].endswith(("_type", "literal_error")) or _expects_custom_code(item)
+        if keys_inside_member or not is_other_type:
             mismatch = _SAME_TYPE
         elif item["type"] in _EXPECTS_COLLECTION or isinstance(value, dict | list):
             mismatch = _OTHER_STRUCTURE
@@ -92,6 +94,10 @@ def _errors_of_closest_types(items: Sequence[Mapping[str, Any]], given: Any) -> 
                 continue
         closest.append(item)
     return closest
+
+
+def _expects_custom_code(item: Mapping[str, Any]) -> bool:
+    return item["type"] == "string_pattern_mismatch" and item["ctx"]["pattern"] in _PATTERNS_OF_CUSTOM_CODE
 
 
 def _key_path(item: Mapping[str, Any], given: Any) -> Key:
@@ -169,6 +175,8 @@ def _example_section(value: Any, path: Key, classes: list[type]) -> str:
 def _wrong_value(item: Mapping[str, Any]) -> str:
     """Return the message for a value of a wrong type, or outside its range."""
     value, message = item["input"], item["msg"]
+    if _expects_custom_code(item):
+        message = "input should name custom code, as in file.py:function"
     shown = json.dumps(value) if isinstance(value, bool) else quoted(value)
     text = f"{message[0].lower()}{message[1:]} ({shown} given)"
     if item["type"] == "literal_error":
