@@ -23,6 +23,8 @@ IN_THREE_PROCESSES = (
     "files-of-nodes",
     "dsgd-norm",
     "top-k",
+    "dsgd-chebyshev",
+    "dsgd-noise",
     "moe-capacity",
     "slow",
 )
@@ -94,9 +96,19 @@ def test_models_stay_on_the_device_and_doctor_finds_a_fault(tmp_path):
 
 @pytest.mark.slow
 @needs_far
-def test_a_channel_is_refused_on_the_device(tmp_path):
-    """Its faults are computed on the CPU."""
-    sections = {"channel": {"drop": 0.1}, "engine": {"device": "cuda"}, "schedule": {"horizon": 1}}
+@pytest.mark.parametrize(
+    ("sections", "message"),
+    [
+        ({"channel": {"drop": 0.1}}, "channel: it is only simulated on the CPU"),
+        (
+            {"problem": {"kind": "linear", "loss": "huber", "data": {"kind": "diabetes"}}},
+            "'linear' computes on the CPU",
+        ),
+    ],
+)
+def test_channels_and_linear_models_are_refused_on_the_device(tmp_path, sections, message):
+    """They are computed on the CPU."""
+    sections = sections | {"engine": {"device": "cuda"}, "schedule": {"horizon": 1}}
     imports = "import far; far.install(); import fedsim; from device_cases import CASES"
     done = python("-c", f"{imports}; fedsim.run(CASES['extra'] | {sections}, folder={str(tmp_path / 'run')!r})")
-    assert "channel: it is only simulated on the CPU" in done.stderr
+    assert message in done.stderr
