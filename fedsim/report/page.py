@@ -209,11 +209,11 @@ def _headlines(study_answer: Answer, has_ended: bool, status_sentence: str) -> l
     headlines = []
     for panel in study_answer.views:
         if verdict := panel.verdict:
-            first, second = verdict.answer, verdict.costs
+            first, second = verdict.answer, [verdict.answer_caveat, verdict.costs]
             # The costs lead if the best variants end equally well, or if they are times, and so say who is fastest.
             if verdict.costs and (verdict.is_tie or "seconds" in study_answer.cost):
-                first, second = second, first
-            rest = ". ".join(filter(None, (second, verdict.others, verdict.caveats)))
+                first, second = verdict.costs, [verdict.answer, verdict.answer_caveat]
+            rest = ". ".join(filter(None, (*second, verdict.others, verdict.caveats)))
             headlines.append(_Headline(panel.title, f"{first}.", f"{rest}." if rest else ""))
         elif has_ended:
             # The panel has a single variant, or its variants cannot be compared (see `verdicts`).

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.columns import column_of
-from fedsim.errors import InputError, did_you_mean
+from fedsim.errors import InputError, did_you_mean, few
 from fedsim.scenario.selection import higher_is_better
 
 if TYPE_CHECKING:
@@ -111,6 +111,14 @@ def refuse_missing(command: str, runs: Sequence[Result], column: str) -> None:
             if column in PER_EXPERT_METRICS:
                 hint = f" (to record it, add '{column}.*' to record.metrics)"
             raise InputError(f"{command}: {run.folder} did not record {column!r}{hint}. It has {', '.join(names)}")
+
+
+def with_delta(label: str, name: str, runs: Iterable[Result]) -> str:
+    """Return the label of an axis for a column or key. An epsilon means nothing without the delta of these runs."""
+    if name != "privacy.epsilon" and column_of(name) != column_of("epsilon"):
+        return label
+    deltas = sorted({run.facts["privacy"]["delta"] for run in runs if "delta" in (run.facts.get("privacy") or ())})
+    return f"{label} at delta = {few(f'{delta:g}' for delta in deltas)}" if deltas else label
 
 
 def has_log_axis(runs: Sequence[Result], metric: str) -> bool:

@@ -16,7 +16,7 @@ from fedsim.results.comparison.across import changes_of_winner, numeric_series
 from fedsim.results.comparison.caveats import edge_notes, without_edge_mark
 from fedsim.results.comparison.choices import is_challenger, question_of
 from fedsim.results.comparison.conclusion import judged_panels, question_notes, verdicts
-from fedsim.results.comparison.curves import Quartiles, Spread, has_log_axis, observed
+from fedsim.results.comparison.curves import Quartiles, Spread, has_log_axis, observed, with_delta
 from fedsim.results.comparison.grouping import exact_text
 from fedsim.results.figures.figure import (
     FORMATS,
@@ -97,7 +97,7 @@ def draw_across(
         for axis, (title, points) in zip(axes.flat, series.items(), strict=False):
             values = [point.value for point in points]
             _draw_panel(axis, values, [spreads[point.title] for point in points], looks)
-            axis.set_xlabel(as_label(key))
+            axis.set_xlabel(as_label(with_delta(key, key, result.runs)))
             axis.set_title(as_label(title), y=MISSED_BAND[1] + 0.08 if has_misses else None)
             if has_misses:
                 _draw_band(axis, missed)
@@ -106,11 +106,11 @@ def draw_across(
 
         is_error = question.compares_costs or has_log_axis(observed(result.runs), question.metric)
         _scale_answers(axes[0, 0], answers, is_error)
-        label = column_of(question.column).label
+        label = with_delta(column_of(question.column).label, question.column, result.runs)
         if question.compares_costs:
             label += f" to {question.metric} {exact_text(question.target)}"
         elif question.budget is not None:
-            label += f" at {question.cost} = {question.budget:g}"
+            label = with_delta(f"{label} at {question.cost} = {question.budget:g}", question.cost, result.runs)
         for axis in axes[:, 0]:
             axis.set_ylabel(textwrap.fill(as_label(label), 40 if n_columns == 1 else 30))
         figure.legend(axes[0, 0].lines[: len(labels)], labels, loc="outside upper center", ncols=legend_columns)

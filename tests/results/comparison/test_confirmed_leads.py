@@ -97,3 +97,9 @@ def test_the_answer_warns_of_different_batches_of_metrics(tmp_path, sizes, n_rec
     result = study(tmp_path, runs)
     assert ("Set record.batch=56" in str(fedsim.answer(result).caveats)) == warns
     assert ("Set record.batch=56" in str(fedsim.compare(result).attrs["notes"])) == warns
+
+
+def test_a_caveat_directly_follows_its_lead(tmp_path):
+    """Sentences on other variants come after it."""
+    _, sentence = answer_to(tmp_path, mine=[1.0, 1.1, 1.2], rival=EXPLODING[:3], broken=[FAILED] * 3)
+    assert "on all 3 seeds. This lead is not confirmed, so add seeds. broken diverged" in sentence
