@@ -112,9 +112,11 @@ class SAGA(_Estimator):
         estimate = old_table[:, _MEAN_SLOT].clone()
         batch_size = minibatch.indices.shape[1]
         rows = torch.arange(len(x), device=x.device)
+        # Gradient noise belongs to the minibatch, so its records must not average it away.
+        draws = minibatch.draws if getattr(f, "gradient_noise", None) else None
         for place in range(batch_size):
             indices = minibatch.indices[:, place : place + 1]  # one record of each node, `[rows, 1]`
-            g = f.gradient(x, Minibatch(indices, weights=np.ones(indices.shape)))
+            g = f.gradient(x, Minibatch(indices, np.ones(indices.shape), draws))
             record = torch.from_numpy(indices[:, 0]).to(x.device)
             # The estimate compares with the old table. The stored mean must follow the new table, in which this record
             # has already changed if it was sampled twice.

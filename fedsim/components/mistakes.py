@@ -24,6 +24,10 @@ HINT_BY_OBSOLETE_KEY = {
     "decay": "; use a schedule as step size instead: eta: {kind: inverse, from: 0.1, offset: 10, power: 0.5}",
     "tracker": "; it is called order: atc (was mixed), semi_atc (was pre_mix) or diging",
 }
+HINT_ON_OFFSETS = (
+    "; add the offset as a column, such as log_years for the logarithm of an exposure, and fix its coefficient with"
+    " problem.composite: {kind: by_column, low: {log_years: 1}, high: {log_years: 1}}"
+)
 # Types of errors for a value that should be a section, and for one that should be any collection.
 _EXPECTS_SECTION = ("dataclass_type", "model_attributes_type")
 _EXPECTS_COLLECTION = ("list_type", "dict_type", *_EXPECTS_SECTION)
@@ -156,6 +160,8 @@ def _unknown_key(key: str, location: tuple[Any, ...], cls: type) -> str:
     sections = _dataclasses_at(cls, location[:-1])
     known = list(dict.fromkeys(name for section in sections for name in fields_by_key(section)))
     hint = HINT_BY_OBSOLETE_KEY.get(key) or did_you_mean(key, known)
+    if key in ("offset", "exposure") and ({"data", "bias"} & {*known} or "loss" in location):
+        hint = HINT_ON_OFFSETS
     return Coded(f"unknown key{hint}; known: {', '.join(known) or 'none'}", "unknown key")
 
 

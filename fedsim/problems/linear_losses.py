@@ -76,6 +76,8 @@ def linear_loss(
 class Loss:
     """A loss function with the values of its keys, which are the fields of a subclass."""
 
+    _power: ClassVar[int] = 0  # The loss has this power of the labels' unit. 0 means that it is unknown.
+
     @staticmethod
     def _function(*arguments: Any, **keys: Any) -> Any:
         """Return the value, the slope and the curvature for `(z, y, KEYS...)`."""
@@ -136,6 +138,7 @@ class Huber(Loss):
     """
 
     kind: ClassVar[str] = "huber"
+    _power: ClassVar[int] = 2
     delta: Positive = 1.0
 
     @staticmethod
@@ -213,6 +216,7 @@ class Quantile(Loss):
     """
 
     kind: ClassVar[str] = "quantile"
+    _power: ClassVar[int] = 1
     level: Annotated[float, Field(gt=0, lt=1)] = 0.5
 
     @staticmethod

@@ -47,9 +47,10 @@ def _units_of(metric: str, fitted: Any) -> tuple[float, str]:
         return 1.0, ""
     scale, target = fitted.preparation.target_scale, fitted.preparation.label or "the target"
     score = parts["score"] if (parts := score_in(metric)) else metric
-    if score == "loss" and fitted.outputs.has_squared_loss:
-        return scale**2, f" in squared units of {target}"
-    return (scale, f" in units of {target}") if score == "mae" else (1.0, "")
+    power = {"loss": 2 if fitted.outputs.has_squared_loss else fitted.outputs.loss_power, "mae": 1}.get(score)
+    if not power:
+        return 1.0, "" if power is None else f" for {target} in units of {scale:.4g}"
+    return scale**power, f" in {'squared ' if power == 2 else ''}units of {target}"
 
 
 def with_unit(cost: str, amount: float) -> str:

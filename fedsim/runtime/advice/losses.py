@@ -1,0 +1,81 @@
+"""Findings on the loss of a run: Huber's delta against the labels, and a loss that is not finite at the start."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from fedsim.api.problem import smooth_part
+from fedsim.columns import ENORMOUS
+from fedsim.data.ranges import UNNAMED_TARGET
+from fedsim.problems.analytic.compiled_loss import VALUE
+from fedsim.problems.analytic.linear import Linear
+from fedsim.problems.formula import Formula
+from fedsim.problems.linear_losses import Huber
+from fedsim.results.advice import Finding, rounded
+from fedsim.runtime.advice.tables import HARMFUL_RATIO, table_of
+from fedsim.runtime.start import start_rows
+from fedsim.system.debuggers import unseen
+from fedsim.system.generators import seeded
+
+if TYPE_CHECKING:
+    from fedsim.runtime.prepared import Prepared
+
+DELTA = "problem.loss.delta"
+
+
+def findings_on_delta(p: Prepared) -> list[Finding]:
+    """Return a finding if Huber's delta does not suit the labels. It only overrides the default. All ranks call it."""
+    problem = smooth_part(p.problem)
+    if not (isinstance(problem, Linear) and isinstance(loss := problem._record_loss.loss, Huber)):
+        return []
+    delta, data = loss.delta, problem.data
+    scale, is_default = data.preparation.target_scale, loss == Huber()
+    if p.setting.privacy is not None:
+        # A range maps the labels to [-1, 1]. Hardly any residual reaches the default, which is half of this span.
+        if (data.label or UNNAMED_TARGET) not in data.ranged or not (delta >= 2 or is_default):
+            return []
+        cause = f"{DELTA}: the label's range has the span 2 after scaling, so {delta:g} makes huber a squared error"
+        return [Finding(f"{cause}. Give a typical residual in raw units, divided by {scale:g}", {})]
+
+    span, spread = problem._span_and_spread
+    labels = "labels" if scale == 1 else "scaled labels"
+    if delta > span > 0:
+        cause = f"{DELTA}: {delta:g} exceeds the span {span:.3g} of the {labels}, so huber is a squared error"
+    elif HARMFUL_RATIO * delta < spread:
+        cause = f"{DELTA}: {delta:g} is far below the spread {spread:.3g} of the {labels}, so huber is nearly an"
+        cause += " absolute error, which needs many rounds"
+    else:
+        return []
+    cause += ". Choose a typical residual" + ("" if scale == 1 else f" in raw units, divided by {scale:g}")
+    return [Finding(cause, {DELTA: rounded(spread)} if is_default and table_of(p) else {})]
+
+
+def notes_on_loss_at_start(p: Prepared) -> list[str]:
+    """Return a note if a linear model or a formula has no finite loss at the start of one of this rank's nodes."""
+    problem = smooth_part(p.problem)
+    if not isinstance(problem, Linear | Formula):
+        return []
+    # An error of a formula is not the subject here.
+    with unseen(), seeded(0), suppress(Exception):
+        x = start_rows(p.scenario, p.problem, p.layout).double().contiguous()
+        # Without a wrong row, this is the first one.
+        row = int((problem.loss(x, p.layout.nodes).abs() < ENORMOUS).int().argmin())
+        node = int(p.layout.nodes[row])
+        if isinstance(problem, Formula):
+            value = float(problem.loss(x[row : row + 1], np.array([node])))
+            remedy = "Correct the formula, or choose another start"
+            return [] if abs(value) < ENORMOUS else [f"the loss of node {node} is {value:.3g} at the start. {remedy}"]
+        z, y = problem.rows(problem.of(node)) @ x[row].numpy(), problem.labels[problem.of(node)]
+        values = problem._record_loss(VALUE, z, y)
+        for j in np.flatnonzero(~(np.abs(values) < ENORMOUS))[:1]:
+            example = f"{values[j]:.3g} for the label y = {y[j]:g} and the prediction z = {z[j]:.6g}"
+            finding = example if p.setting.privacy is None else "not finite for some label"
+            scaling = "" if problem._needs_raw_labels or problem.tells_classes else ". Large ones need data.target: max"
+            return [
+                f"problem.loss: at the start, {problem._record_loss.loss._name} is {finding}. Correct the loss for such"
+                f" labels, or change the labels{scaling}"
+            ]
+    return []
