@@ -48,7 +48,7 @@ def mistakes_in(error: ValidationError, cls: type, given: Any, at: Key) -> list[
     texts_by_path: dict[Key, list[str]] = {}
     for item in _errors_of_closest_types(error.errors(), given):
         path = _key_path(item, given)
-        for inner_keys, text in _translated(item, path, cls):
+        for inner_keys, text in _translated(item, path, cls, at):
             texts = texts_by_path.setdefault((*at, *path, *inner_keys), [])
             if text not in texts:
                 texts.append(text)
@@ -126,7 +126,7 @@ def _has_entry(given: Any, part: str | int) -> bool:
     return (isinstance(given, Mapping) and part in given) or (isinstance(given, list) and isinstance(part, int))
 
 
-def _translated(item: Mapping[str, Any], path: Key, cls: type) -> Sequence[Mistake]:
+def _translated(item: Mapping[str, Any], path: Key, cls: type, at: Key) -> Sequence[Mistake]:
     """Return the messages for one error at the key `path` of `cls`, each with the inner keys that continue `path`."""
     error_type, value, location = item["type"], item["input"], item["loc"][1:]
     if error_type == "value_error":  # The component itself has raised it.
@@ -144,7 +144,7 @@ def _translated(item: Mapping[str, Any], path: Key, cls: type) -> Sequence[Mista
     if error_type == "missing":
         text = MISSING
     elif error_type == "unexpected_keyword_argument":
-        text = _unknown_key(path[-1], location, cls)
+        text = _unknown_key(path[-1], location, cls, at)
     elif error_type in _EXPECTS_SECTION:
         example = _example_section(value, path, _dataclasses_at(cls, location))
         text = f"got {quoted(value)}. Write a section with keys{example}"
@@ -153,14 +153,14 @@ def _translated(item: Mapping[str, Any], path: Key, cls: type) -> Sequence[Mista
     return [((), text)]
 
 
-def _unknown_key(key: str, location: tuple[Any, ...], cls: type) -> str:
+def _unknown_key(key: str, location: tuple[Any, ...], cls: type, at: Key) -> str:
     # In `lacks`, a class explains why it does not have some options of similar methods.
     if len(location) == 1 and key in getattr(cls, "lacks", ()):
         return f"{getattr(cls, 'kind', cls.__name__)} has no such option, because {cls.lacks[key]}. Remove it"
     sections = _dataclasses_at(cls, location[:-1])
     known = list(dict.fromkeys(name for section in sections for name in fields_by_key(section)))
     hint = HINT_BY_OBSOLETE_KEY.get(key) or did_you_mean(key, known)
-    if key in ("offset", "exposure") and ({"data", "bias"} & {*known} or "loss" in location):
+    if key in ("offset", "exposure") and (at[:1] == ("problem",) or "bias" in known):
         hint = HINT_ON_OFFSETS
     return Coded(f"unknown key{hint}; known: {', '.join(known) or 'none'}", "unknown key")
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedsim.api.problem import smooth_part
+from fedsim.api.rows import alike
 from fedsim.columns import ENORMOUS
 from fedsim.data.ranges import UNNAMED_TARGET
 from fedsim.problems.analytic.compiled_loss import VALUE
@@ -37,7 +38,9 @@ def findings_on_delta(p: Prepared) -> list[Finding]:
         # A range maps the labels to [-1, 1]. Hardly any residual reaches the default, which is half of this span.
         if (data.label or UNNAMED_TARGET) not in data.ranged or not (delta >= 2 or is_default):
             return []
-        cause = f"{DELTA}: the label's range has the span 2 after scaling, so {delta:g} makes huber a squared error"
+        cause = (
+            f"{DELTA}: the label's range has the span 2 after scaling, so {delta:g} makes huber nearly a squared error"
+        )
         return [Finding(f"{cause}. Give a typical residual in raw units, divided by {scale:g}", {})]
 
     span, spread = problem._span_and_spread
@@ -53,21 +56,24 @@ def findings_on_delta(p: Prepared) -> list[Finding]:
     return [Finding(cause, {DELTA: rounded(spread)} if is_default and table_of(p) else {})]
 
 
-def notes_on_loss_at_start(p: Prepared) -> list[str]:
-    """Return a note if a linear model or a formula has no finite loss at the start of one of this rank's nodes."""
+def notes_on_loss_at_start(p: Prepared, may_call_formula: bool = True) -> list[str]:
+    """Return a note if a linear model or a formula has no finite loss at the start of one of this rank's nodes.
+
+    A formula may have a state, so a further call before its run could change the result.
+    """
     problem = smooth_part(p.problem)
-    if not isinstance(problem, Linear | Formula):
+    if not (isinstance(problem, Linear) or (isinstance(problem, Formula) and may_call_formula)):
         return []
     # An error of a formula is not the subject here.
     with unseen(), seeded(0), suppress(Exception):
-        x = start_rows(p.scenario, p.problem, p.layout).double().contiguous()
-        # Without a wrong row, this is the first one.
-        row = int((problem.loss(x, p.layout.nodes).abs() < ENORMOUS).int().argmin())
+        x = start_rows(p.scenario, p.problem, p.layout).double()
+        is_finite = problem.loss(x[:1] if alike(x) else x, p.layout.nodes).abs() < ENORMOUS
+        if is_finite.all():
+            return []
+        row = int(is_finite.int().argmin())
         node = int(p.layout.nodes[row])
         if isinstance(problem, Formula):
-            value = float(problem.loss(x[row : row + 1], np.array([node])))
-            remedy = "Correct the formula, or choose another start"
-            return [] if abs(value) < ENORMOUS else [f"the loss of node {node} is {value:.3g} at the start. {remedy}"]
+            return [f"problem: the formula of node {node} is not finite at the start. Correct it, or set another start"]
         z, y = problem.rows(problem.of(node)) @ x[row].numpy(), problem.labels[problem.of(node)]
         values = problem._record_loss(VALUE, z, y)
         for j in np.flatnonzero(~(np.abs(values) < ENORMOUS))[:1]:
