@@ -63,7 +63,9 @@ def _further_parameters(function: Callable[..., Any], n_positional: int) -> list
 def keywords(names: Sequence[str], key: Sequence[int], **facts: Any) -> dict[str, Any]:
     """Return the facts of these names. `rng` is a NumPy generator that depends only on the `key` of the call."""
     if "rng" in names:
-        facts["rng"] = np.random.Generator(np.random.PCG64(key))
+        # NumPy makes the same array of such numbers, but much more slowly.
+        is_small = min(key) >= 0 and max(key) < 2**32
+        facts["rng"] = np.random.Generator(np.random.PCG64(np.array(key, np.uint32) if is_small else key))
     return {name: facts[name] for name in names}
 
 
