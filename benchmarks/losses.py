@@ -55,17 +55,25 @@ class Subclass(fedsim.Problem):
         self.n, self.dim, self.records = len(a), a.shape[2], np.zeros(len(a), np.int64)
 
     def gradient(self, x, nodes, batch=None):
-        a, y = self.a[nodes], self.y[nodes]
-        slopes = -y * torch.sigmoid(-y * (a @ x[:, :, None])[:, :, 0])
-        return (slopes[:, None] @ a)[:, 0] / a.shape[1] + 0.01 * x
+        a, y, x = self.a[nodes], self.y[nodes], x.numpy()
+        slopes = -y / (1 + np.exp(y * (a @ x[:, :, None])[:, :, 0]))
+        return torch.from_numpy((slopes[:, None] @ a)[:, 0] / a.shape[1] + 0.01 * x)
 
     def loss(self, x, nodes):
+        x = x.numpy()
         margins = self.y[nodes] * (self.a[nodes] @ x[:, :, None])[:, :, 0]
-        return torch.nn.functional.softplus(-margins).mean(dim=1) + 0.005 * x.square().sum(dim=1)
+        return torch.from_numpy(np.logaddexp(0, -margins).mean(axis=1) + 0.005 * (x * x).sum(axis=1))
 
 
 def subclass(data, parts):
-    return Subclass(*(torch.from_numpy(array[np.array(parts)]) for array in (data.features, data.signs)))
+    return Subclass(*(array[np.array(parts)] for array in (data.features, data.signs)))
+
+
+def stream(n, vectorised):
+    def value(node, x, rng):
+        return (torch.as_tensor(rng.normal(size=20)) @ x - 1) ** 2 / 200
+
+    return fedsim.Formula(value, n, {"x": 20}, vectorised=vectorised)
 
 
 def gain_of_vectorising(n):
@@ -134,6 +142,8 @@ def main():
         }
         compare(others, "DProxSGT", n)
         gain_of_vectorising(n)
+        in_tiles, in_rows = ({"kind": stream, "vectorised": choice} for choice in (True, False))
+        compare({"rng in tiles": (in_tiles, 20), "row by row": (in_rows, 100)}, "DProxSGT", n)
 
 
 if __name__ == "__main__":
