@@ -287,3 +287,34 @@ def test_a_noise_floor_around_the_start_is_no_divergence(problem, eta, is_unstab
     algorithm = {"kind": "decentralized_sgd", "eta": eta, "order": "mix_first"}
     result = fedsim.run(topology=RING, problem=problem, algorithm=algorithm, schedule={"horizon": 60})
     assert result.facts["diverged"] == is_unstable
+
+
+@pytest.mark.slow
+def test_the_records_of_a_minibatch_of_saga_share_their_noise(tmp_path):
+    """Without features, the first step is the noise of one minibatch. With one record, that of the table cancels."""
+    models = [
+        fedsim.run(
+            topology={"kind": "complete", "n": 2},
+            problem={"kind": "ridge", "l2": 1, "data": (np.zeros((2, 400)), np.array([0.5, 1.5])), "gradient_noise": 3},
+            algorithm={"kind": "dproxsgt", "eta": 1, "batch": {"size": size}, "estimator": {"kind": "saga"}},
+            schedule={"horizon": 1},
+            folder=tmp_path / str(size),
+        ).model()
+        for size in (1, 16)
+    ]
+    assert [np.std(np.asarray(model)) for model in models] == pytest.approx([3 / 2**0.5] * 2, rel=0.15)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("eta", "is_stable"), [(0.1, True), (2.1, False)])
+def test_a_run_on_its_noise_floor_is_not_called_divergent(eta, is_stable, tmp_path):
+    """Its note names the noise, and an unstable step is still found."""
+    result = fedsim.run(
+        topology={"kind": "complete", "n": 4},
+        problem={"kind": "quadratic", "centres": np.full((4, 10), 0.1).tolist(), "gradient_noise": 5},
+        algorithm={"kind": "dproxsgt", "eta": eta},
+        schedule={"horizon": 100},
+        folder=tmp_path,
+    )
+    notes = " ".join(result.facts["notes"])
+    assert ("noise floor" in notes, "diverges" in notes) == (is_stable, not is_stable)

@@ -1,0 +1,191 @@
+"""Notes, errors and advice that depend on the loss of a linear model."""
+
+import math
+import sys
+from types import ModuleType
+
+import numpy as np
+import pandas as pd
+import pytest
+from sklearn.linear_model import PoissonRegressor
+from support.runs import prepared_run
+
+import fedsim
+from fedsim.results.advice import overrides_of
+from fedsim.results.comparison.choices import losses_differ
+from fedsim.results.result_line import course_of
+from fedsim.runtime.advice.advisor import findings_at_start
+from fedsim.study.notes import notes_at_start
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::fedsim.FedsimWarning")]
+
+RNG = np.random.default_rng(0)
+X = RNG.normal(size=(2000, 2))
+CLAIMS = RNG.poisson(np.exp(0.4 * X[:, 0] - 3))
+WAGES = 300 + 40 * X[:, 0] + 20 * RNG.normal(size=2000) + 5000 * (RNG.random(2000) < 0.03)
+RANGES = {"x0": [-4, 4], "x1": [-4, 4]}
+PRIVATE = {
+    "topology": {"kind": "server", "n": 4},
+    "algorithm": {"kind": "dp_gd", "eta": 0.1, "clip_grad": 1},
+    "privacy": {"epsilon": 3, "delta": 1e-5},
+}
+
+
+@pytest.fixture(autouse=True)
+def _in_a_new_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def scenario(loss, labels, data=(), features=X, **keys):
+    pd.DataFrame(features).add_prefix("x").assign(y=labels).to_csv("table.csv", index=False)
+    data = {"kind": "csv", "file": "table.csv", "label": "y", "normalise": "columns", "bias": True, **dict(data)}
+    return {
+        "topology": {"kind": "ring", "n": 4},
+        "problem": {"kind": "linear", "loss": loss, "data": data, **keys},
+        "algorithm": {"kind": "dproxsgt", "eta": 0.1},
+        "schedule": {"horizon": 5},
+    }
+
+
+def l1(weight):
+    return {"composite": {"kind": "l1", "weight": weight}}
+
+
+@pytest.mark.parametrize(
+    ("loss", "labels", "penalty", "key"),
+    [
+        ("poisson", CLAIMS, {"l2": 0.01}, "problem.penalise_bias"),
+        ("poisson", CLAIMS, l1(0.02), "problem.composite.parameters"),
+        ("poisson", CLAIMS, {"l2": 0.0001}, None),
+        ({"kind": "huber", "delta": 50}, WAGES, l1(15), "problem.composite.parameters"),
+        ({"kind": "huber", "delta": 50}, WAGES, l1(0.5), None),
+        ("squared_hinge", CLAIMS > 0, {"l2": 0.3}, "problem.penalise_bias"),
+        ("squared_hinge", CLAIMS > 0, l1(0.2), "problem.composite.parameters"),
+        ("squared_hinge", CLAIMS > 0, {"l2": 0.01}, None),
+        ("hinge", CLAIMS > 0, {"l2": 0.1}, None),
+    ],
+)
+def test_a_penalty_that_shifts_the_intercept_gets_the_advice_to_free_it(loss, labels, penalty, key):
+    """Rare counts and outliers do not hide the shift, and an intercept that stays at a kink has none."""
+    advice = overrides_of(findings_at_start(prepared_run(scenario(loss, labels, **penalty))))
+    assert [*advice] == ([key] if key else [])
+
+
+def test_the_error_on_an_exposure_leads_to_the_fit_of_scikit_learn():
+    """That fits the rates, with the exposures as weights."""
+    years = RNG.uniform(0.2, 4, len(X))
+    claims = RNG.poisson(years * np.exp(0.3 * X[:, 0] - 0.5))
+    for wrong in {"data": {"exposure": "years"}}, {"offset": "years"}:
+        with pytest.raises(fedsim.InputError, match="kind: by_column, low"):
+            fedsim.run(scenario("poisson", claims, **wrong))
+    fixed = {"kind": "by_column", "low": {"x2": 1}, "high": {"x2": 1}}
+    sections = scenario("poisson", claims, features=np.c_[X, np.log(years)], composite=fixed)
+    fitted = fedsim.run(sections | {"schedule": {"horizon": 400}}).coefficients()
+    reference = PoissonRegressor(alpha=0, tol=1e-10).fit(X, claims / years, sample_weight=years)
+    assert [*fitted] == pytest.approx([*reference.coef_, 1, reference.intercept_], abs=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("delta", "data", "sections", "finding"),
+    [
+        (1, {}, {}, "1 is far below the spread"),
+        (2, {}, {}, "2 is far below the spread"),
+        (50, {}, {}, None),
+        (50, {"target": "max"}, {}, "50 exceeds the span 0.9"),
+        (0.01, {"target": "max"}, {}, None),
+        (50, {"normalise": "none", "ranges": RANGES | {"y": [0, 6000]}}, PRIVATE, "divided by 3000"),
+        (0.02, {"normalise": "none", "ranges": RANGES | {"y": [0, 6000]}}, PRIVATE, None),
+        (2, {}, PRIVATE, None),
+    ],
+)
+def test_a_note_relates_the_delta_of_huber_to_the_labels(delta, data, sections, finding):
+    """Only the default gets a new value, and a private run reads no label."""
+    p = prepared_run(scenario({"kind": "huber", "delta": delta}, WAGES, data) | sections)
+    notes = [note for note in notes_at_start(p) if note.startswith("problem.loss.delta")]
+    assert [finding in note for note in notes] == ([True] if finding else [])
+    advised = pytest.approx(np.abs(WAGES - WAGES.mean()).mean(), rel=0.03) if delta == 1 else None
+    assert overrides_of(findings_at_start(p)).get("problem.loss.delta") == advised
+
+
+def test_without_L_the_private_advice_explains_the_radius_and_gives_none():
+    """Two columns and the intercept give rows of a norm up to the root of 3."""
+    sections = scenario("poisson", CLAIMS, {"normalise": "none", "ranges": RANGES}) | PRIVATE
+    with pytest.raises(fedsim.InputError, match=r"typical error of a prediction\) times 1\.73") as caught:
+        fedsim.run(sections | {"algorithm": {"kind": "diff2_gd", "eta": 0.1}})
+    assert caught.value.advice["algorithm.clip_grad"] == caught.value.advice["algorithm.clip_diff"] == []
+
+
+@pytest.mark.parametrize("kind", ["huber", "quantile"])
+def test_the_result_line_has_the_units_of_the_target(kind):
+    """The first value equals that of a run on the raw labels."""
+    lines = []
+    for target, scale in ("given", 1), ("max", WAGES.max()):
+        loss = {"kind": kind} | ({"delta": 50 / float(scale)} if kind == "huber" else {})
+        lines.append(course_of(fedsim.run(scenario(loss, WAGES, {"target": target})), "loss"))
+    assert lines[0].split(" to ")[0] == lines[1].split(" to ")[0]
+    assert lines[1].endswith("in squared units of y" if kind == "huber" else " in units of y")
+
+
+@fedsim.linear_loss(curvature=(0, math.inf), labels="counts", inverse_link="exp")
+def deviance(z, y):
+    return y * (math.log(y) - z) - y + math.exp(z), math.exp(z) - y, math.exp(z)
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_a_loss_that_is_nan_at_the_start_is_blamed_and_no_step(is_private):
+    """`check` warns of it, a private run shows no label, and a run that records no loss still finishes."""
+    sections = scenario(f"{__file__}:deviance", CLAIMS) | (PRIVATE if is_private else {})
+    finding = "deviance is not finite for some label" if is_private else "deviance is nan for the label y = 0"
+    assert sum(finding in warning for warning in fedsim.check(sections)[0]["warnings"]) == 1
+    with pytest.raises(fedsim.Diverged, match=f"before any step.*{finding}") as caught:
+        fedsim.run(sections | {"record": {"metrics": ["loss"]}})
+    assert not caught.value.advice
+    assert fedsim.run(sections | {"record": {"metrics": ["consensus"]}}).facts["status"] == "finished"
+
+
+def test_a_formula_that_is_nan_at_the_start_is_blamed_too():
+    """The message names its node."""
+    formula = fedsim.Formula(lambda node, x: x.sum() * (x + abs(node - 2)).log().sum(), 4, {"x": 2})
+    sections = scenario("huber", WAGES) | {"problem": formula}
+    assert any("formula of node 2 is not finite" in warning for warning in fedsim.check(**sections)[0]["warnings"])
+    with pytest.raises(fedsim.Diverged, match="formula of node 2 is not finite"):
+        fedsim.run(**sections)
+
+
+def test_the_error_on_classes_names_the_labels_of_signs():
+    """A loss for 0 and 1 would silently fit another model."""
+    with pytest.raises(fedsim.InputError, match=r"write the loss for y = -1 and \+1"):
+        fedsim.run(scenario(f"{__file__}:deviance", np.where(CLAIMS, "yes", "no")))
+
+
+def test_losses_of_one_name_differ_even_if_only_far_from_zero():
+    """Two closures with the same values are the same loss."""
+
+    def capped(cap):
+        def loss(z, y):
+            r = max(-cap, min(z - y, cap))
+            return r * (z - y - r / 2), r, 1.0 if abs(r) < cap else 0.0
+
+        return loss
+
+    first, same, other = (fedsim.run(**scenario(capped(cap), WAGES)) for cap in (1000.0, 1000.0, 2000.0))
+    assert not losses_differ([first, same])
+    assert losses_differ([first, other])
+
+
+@pytest.mark.parametrize("decorator", ["", "@numba.njit\n"])
+def test_a_loss_calls_a_function_of_a_module_with_its_current_globals(decorator, monkeypatch):
+    """The module may be part of a package, and may refer back to it."""
+    package, helpers = ModuleType("mine"), ModuleType("mine.helpers")
+    for module in package, helpers:
+        monkeypatch.setitem(sys.modules, module.__name__, module)
+    package.helpers, helpers.package = helpers, package
+    exec(f"import numba\n{decorator}def residual(z, y):\n    return z - y - SHIFT", vars(helpers))
+
+    def loss(z, y):
+        r = package.helpers.residual(z, y)
+        return r * r / 2, r, 1.0
+
+    for helpers.SHIFT in 0.0, 70.0:
+        result = fedsim.run(**scenario(loss, WAGES))
+        assert result.column("loss")[0] == pytest.approx(np.mean((WAGES + helpers.SHIFT) ** 2) / 2)
