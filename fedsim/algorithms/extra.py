@@ -78,7 +78,7 @@ class Extra(BoundedStep):
         return (
             *super().notes(setting),
             f"the mixing matrix is not symmetric, so {self.called} may diverge at any step. If it does, use"
-            " symmetric weights, or gradient_tracking",
+            f" symmetric weights{', or gradient_tracking' * (not setting.problem.has_composite)}",
         )
 
     async def round(self, s: ExtraState, k: int, f: Oracle, rng: Draws) -> ExtraState:

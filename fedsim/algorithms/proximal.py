@@ -44,6 +44,8 @@ def notes_on_prox(optimiser: SGD | Adam | Muon, eta: float, problem: Problem, *,
     obstacle = problem.has_composite and _obstacle(optimiser, eta, is_common)
     if not obstacle:
         return ()
+    if not is_common and isinstance(optimiser, Adam | Muon) and not problem._has_node_terms:
+        obstacle += ", or dproxsgt"
     if getattr(problem, "_needs_exact_prox", False):
         raise InputError(f"algorithm.optimiser: the run would miss the minimiser with by_column, since {obstacle}")
     return (f"algorithm.optimiser: the run's minimiser differs from that of the composite objective, since {obstacle}",)
@@ -57,7 +59,7 @@ def _obstacle(optimiser: SGD | Adam | Muon, eta: float, is_common: bool) -> str 
             return f"its prox needs eta / (1 - momentum) < {1 / rho:g}. Use a smaller step size or momentum"
         return None
     if not is_common:
-        return "each node rescales its own gradient. Use sgd with momentum, or dproxsgt"
+        return "each node rescales its own gradient. Use sgd with momentum"
     if not (isinstance(optimiser, Adam) and optimiser._has_separable_term):
         return "fedsim has no prox of this term in the optimiser's metric. Use sgd with momentum"
     return None

@@ -350,6 +350,10 @@ def read(p: Prepared, changing: bool = False) -> Case:
     Raises:
         InputError: the method has no certificate, or the constants L and mu of the problem are unknown.
     """
+    if p.problem._has_node_terms:
+        raise Unsupported(
+            "certify: certificates assume one common term, but each node has its own. Use another problem"
+        )
     p.setting.require("certify", "L", "mu")
     if p.algorithm.varying:
         steps = ", ".join(p.algorithm.varying)

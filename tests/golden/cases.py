@@ -55,6 +55,7 @@ LOSSY = {
     "churn": {"up": 0.5, "down": 0.1},
 }
 CLIENT = f"{Path(__file__).with_name('client.py')}:client"
+PROGRAMS = Path(__file__).parents[1] / "support" / "programs.py"
 
 FEW = {"size": 3}
 EPOCH = {"size": 3, "kind": "epoch"}
@@ -70,6 +71,8 @@ def tolerance(name: str) -> dict[str, float]:
     problem = (case[0] if isinstance(case, list) else case)["problem"]
     if problem.get("dtype") == "float32":
         return {"rel_tol": 1e-3, "abs_tol": 1e-9}
+    if problem["kind"].startswith(str(PROGRAMS)):  # The solver's last iteration may differ.
+        return {"rel_tol": 1e-6, "abs_tol": 1e-9}
     # torch samples the first weights of this model in single precision, before fedsim converts them. Their last bit,
     # which is 1e-7 of their size, depends on whether the processor fuses a multiplication with an addition.
     if problem.get("model") == NORMED["model"]:
@@ -233,6 +236,9 @@ CASES: dict[str, Section | list[Section]] = {
     ),
     "extragradient": _case(RING, {"kind": "game"}, {"kind": "extragradient", "eta": 0.1}),
     "dual_diffusion": _case(RING, {"kind": "allocation"}, {"kind": "dual_diffusion", "primal": 0.3, "dual": 0.5}),
+    "admm, polytopes": _case(RING, {"kind": f"{PROGRAMS}:polytopes"}, {"kind": "admm", "penalty": 0.7}),
+    "nids, dispatch": _case(STAR, {"kind": f"{PROGRAMS}:dispatch"}, {"kind": "nids", "eta": 0.6}),
+    "extra, balls": _case(RING, {**RIDGE, "composite": {"kind": f"{PROGRAMS}:Balls"}}, {"kind": "extra"}),
     "cbo": _case(SERVER, BLACK_BOX, {"kind": "cbo", "alpha": 5, "dt": 0.1, "sigma": 1}),
     "zo_rank_sgd": _case(SERVER, BLACK_BOX, {"kind": "zo_rank_sgd", "eta": 0.05, "mu": 0.01, "m": 4, "k": 2}),
     "decomfl": _case(SERVER, LOGISTIC, {"kind": "decomfl", "eta": 0.05, "mu": 0.01, "participants": 2}),

@@ -19,6 +19,7 @@ import fedsim
 SCHEMA = json.loads((Path(fedsim.__file__).parent / "schema.json").read_text())
 CUSTOM, DEVICES, TRACE = (Path(__file__).with_name(name) for name in ("custom.py", "devices.csv", "trace.csv"))
 NETWORK = Path(__file__).with_name("network.csv")
+PROGRAMS = Path(__file__).parents[1] / "support" / "programs.py"
 TABLE, OTHER_TABLE = (str(Path(__file__).with_name(name)) for name in ("table.csv", "other-table.csv"))
 HORIZON = 6
 
@@ -160,6 +161,11 @@ GRAPHS = [
     {"kind": "fastest_ring", "network": {"file": str(NETWORK), "sites": list("abcdae")}, "megabytes": 0.001},
 ]
 LAYERS = {"kind": "module", "model": f"{CUSTOM}:Layers"}
+WITH_NODE_TERMS = [
+    {"kind": f"{PROGRAMS}:dispatch"},
+    {"kind": f"{PROGRAMS}:polytopes"},
+    {"kind": "ridge", "l2": 0.1, "composite": {"kind": f"{PROGRAMS}:Balls"}},
+]
 CLUSTER = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 1}}
 NEW_SECTIONS = {"cluster": CLUSTER, "partition": {"kind": "iid"}}  # what a change of one key starts from
 PRIVACY = {"epsilon": 8, "delta": 1e-5}
@@ -269,7 +275,7 @@ def changed(scenario, changes):
 
 def plain_scenarios(algorithm, problem, data, topology):
     """Yield scenarios of these parts, with the sections that private methods and asynchronous servers need."""
-    if "data" in PROBLEMS[problem["kind"]]["properties"]:
+    if problem["kind"] in PROBLEMS and "data" in PROBLEMS[problem["kind"]]["properties"]:
         problem = {**problem, "data": data}
     plain = {"name": "s", "topology": topology, "problem": problem, "algorithm": algorithm}
     plain |= {"schedule": {"horizon": HORIZON}, "record": {"every": 2}}
@@ -304,6 +310,10 @@ def drafts(draw, kind, is_accepted):
         return None
     algorithm = draw(sections("algorithm", kind))
     assert algorithm, f"VALUES needs an entry for a key that {kind} requires"
+    if seed % 4 == 0:  # Few methods accept these problems.
+        problem, graph = WITH_NODE_TERMS[seed % 3], GRAPHS[2 * (seed % 16 // 4)]
+        if plain := accepted_plain(is_accepted, algorithm, problem, DATA[2], graph):
+            return Draft({**plain, "seed": seed}, draw(changes_of(plain)))
     # Networks have most features, so they are drawn more often.
     for name in draw(st.permutations([*sorted(PROBLEMS), *["module"] * 3, *["layers"] * 6])):
         problem = LAYERS if name == "layers" else draw(sections("problem", name))
@@ -328,7 +338,7 @@ def changes_of(draw, plain):
     budgets = {f"stop.{name}": st.just(bound) for name, bound in BUDGETS.items()}
     groups = (
         (keys_of("algorithm", plain["algorithm"]["kind"]), 5),
-        (keys_of("problem", plain["problem"]["kind"]), 4),
+        (keys_of("problem", kind) if (kind := plain["problem"]["kind"]) in PROBLEMS else {}, 4),
         (others, 3),
         (keys_of("cluster"), 2),
         (budgets, 1),

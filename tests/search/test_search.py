@@ -11,7 +11,7 @@ import pytest
 import yaml
 from search.explore import KINDS, compare_processes, explore
 from search.properties import check_all, refusal
-from search.scenarios import CLUSTER, CUSTOM, HORIZON, NOT_DRAWN, SCHEMA, VALUES, Draft, values
+from search.scenarios import CLUSTER, CUSTOM, HORIZON, NOT_DRAWN, SCHEMA, VALUES, WITH_NODE_TERMS, Draft, values
 from support.cases import with_each_proof_once, without_proofs
 from support.launching import needs_mpi
 
@@ -103,6 +103,9 @@ FINISH = {
     "composite term on a cluster": scenario(
         f"{SGD}cluster: {{}}\nproblem: {{kind: quadratic, composite: {{kind: l1, weight: 0.1}}}}"
     ),
+    "coupled programs with absent nodes": scenario(f"{SGD}cluster: {{offline: 0.3}}") | {"problem": WITH_NODE_TERMS[0]},
+    "polytopes with a budget": scenario("algorithm: {kind: admm}\nstop: {dual_gradients: 14}")
+    | {"problem": WITH_NODE_TERMS[1]},
     "budget below one round": scenario(f"{QUADRATIC}{SGD}cluster: {{}}\nstop: {{cluster_seconds: 0.01}}"),
     "budget that undoes a round with a deadline": scenario(
         f"{SERVER}{QUADRATIC}algorithm: {{kind: fedavg, local_steps: 2, optimiser: {{kind: sgd, step: 0.03}}}}\n"
