@@ -34,9 +34,11 @@ def test_a_run_begins_under_mpi_and_ends_under_torchrun(problem, tmp_path):
         assert job.last(name) == alone.last(name)
 
 
-def test_workers_solve_a_program_object_like_the_script(tmp_path):
+def test_workers_solve_a_program_object_like_the_script(tmp_path, monkeypatch):
     """Its function is a closure."""
+    monkeypatch.setenv("FEDSIM_CORES", "2")
+    monkeypatch.setattr("fedsim.study.execution.worker_pool.LONG_WAIT_SECONDS", 0.0)
     sections = COMMON | {"problem": dispatch(5), "algorithm": {"kind": "admm"}}
-    study = fedsim.sweep(**sections, sweep={"algorithm.penalty": [1.0, 0.3]}, jobs=2, folder=tmp_path / "study")
+    study = fedsim.sweep(**sections, sweep={"algorithm.penalty": [1.0, 0.3]}, folder=tmp_path / "study")
     alone = fedsim.run(**sections | {"algorithm": {"kind": "admm", "penalty": 0.3}}, folder=tmp_path / "alone")
     assert alone.last("suboptimality") in [run.last("suboptimality") for run in study.runs]

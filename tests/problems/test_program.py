@@ -313,7 +313,7 @@ def test_decisions_use_feasibility_and_never_the_loss():
 
 def raw_units(n):
     a, b, most = [0.001562, 0.00194, 0.00482], [7.92, 7.85, 7.97], [600, 400, 200]
-    return Program(lambda i, p: (a[i] * p**2 + b[i] * p, [p >= 50, p <= most[i]], [p == 850 / 3]), n, 1)
+    return Program(lambda i, p: (a[i] * p**2 + b[i] * p + 300, [p >= 50, p <= most[i]], [p == 850 / 3]), n, 1)
 
 
 def scenario_file(function, **sections):
