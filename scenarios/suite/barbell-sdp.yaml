@@ -19,9 +19,9 @@ baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command, or a list of methods.
   tuned:
-    dadao: {problem.L: 0.215, problem.mu: 0.182, algorithm.init: local, algorithm.equalise_speeds: true, schedule.ratio: 15.4}
-    a2cid2: {algorithm.step: 0.000113, algorithm.momentum: 0.987, algorithm.equalise_speeds: false, schedule.ratio: 7.88}
-    gossip_sgd: {algorithm.step: 0.0342, algorithm.momentum: 0.0, algorithm.equalise_speeds: false, schedule.ratio: 1.49}
-    continuized: {problem.L: 0.457, problem.mu: 0.13}
-  unsettled: []
+    dadao: {problem.L: 0.207, problem.mu: 0.177, algorithm.init: local, algorithm.equalise_speeds: true, schedule.ratio: 8.28}
+    a2cid2: {algorithm.step: 0.000639, algorithm.momentum: 0.851, algorithm.equalise_speeds: true, schedule.ratio: 16.0}
+    gossip_sgd: {algorithm.step: 0.00345, algorithm.momentum: 0.0, algorithm.equalise_speeds: true, schedule.ratio: 16.0}
+    continuized: {problem.L: 0.383, problem.mu: 0.132}
+  unsettled: [gossip_sgd]
   task: x10f11d5984

@@ -55,10 +55,10 @@ baselines:
       unsettled: []
     - report: {cluster.links.latency: 1.0}
       values:
-        cdproxsgt: {algorithm.eta: 0.324, algorithm.gamma_x: 0.596, algorithm.gamma_y: 0.464}
+        cdproxsgt: {algorithm.eta: 0.34, algorithm.gamma_x: 0.642, algorithm.gamma_y: 0.446}
         dproxsgt: {algorithm.eta: 0.685, algorithm.order: semi_atc}
         nids: {algorithm.eta: 0.276, algorithm.lazy: true}
         exact_diffusion: {algorithm.eta: 0.282, algorithm.lazy: true}
         extra: {algorithm.eta: 0.15}
-      unsettled: []
+      unsettled: [cdproxsgt]
   task: xfbea697646

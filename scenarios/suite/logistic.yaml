@@ -17,7 +17,7 @@ baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command, or a list of methods.
   tuned:
-    dadao: {problem.L: 0.253, problem.mu: 0.0143, algorithm.init: local, algorithm.equalise_speeds: true, schedule.ratio: 0.21}
+    dadao: {problem.L: 0.227, problem.mu: 0.0128, algorithm.init: local, algorithm.equalise_speeds: true, schedule.ratio: 0.197}
     a2cid2: {algorithm.step: 0.23, algorithm.momentum: 0.048, algorithm.equalise_speeds: true, schedule.ratio: 0.363}
     gossip_sgd: {algorithm.step: 0.226, algorithm.momentum: 0.058, algorithm.equalise_speeds: false, schedule.ratio: 0.282}
     asy_sonata: {algorithm.eta: 10.6}
@@ -36,7 +36,7 @@ baselines:
     led: {algorithm.eta: 4.82, algorithm.local_steps: 1, mixing.lazy: true}
     proxskip: {algorithm.eta: 4.72, algorithm.probability: 1.0}
     k_gt: {algorithm.eta: 3.19, algorithm.local_steps: 1}
-    dlm: {algorithm.eta: 3.38, algorithm.penalty: 0.0267}
+    dlm: {algorithm.eta: 3.2, algorithm.penalty: 0.0373}
     lt_admm: {algorithm.eta: 3.19, algorithm.penalty: 0.0464, algorithm.local_steps: 1}
     decentlam: {algorithm.eta: 0.0259, algorithm.momentum: 0.955}
     qg_dsgdm: {algorithm.eta: 0.0508, algorithm.momentum: 0.843}
@@ -48,5 +48,5 @@ baselines:
     beer: {algorithm.eta: 1.9, algorithm.gamma: 0.785}
     dfedavg: {algorithm.eta: 0.267, algorithm.local_steps: 1, algorithm.momentum: 0.141}
     extragradient: {algorithm.eta: 0.467}
-  unsettled: [dadao, dlm]
+  unsettled: [dlm]
   task: xb8360bffb7

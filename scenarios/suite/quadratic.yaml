@@ -24,12 +24,12 @@ baselines:
     gossip_sgd: {algorithm.step: 0.00293, algorithm.momentum: 0.244, algorithm.equalise_speeds: true, schedule.ratio: 0.638}
     asy_sonata: {algorithm.eta: 0.0718}
     swift: {algorithm.eta: 0.00297}
-    continuized: {problem.L: 73.5, problem.mu: 0.973}
-    msda: {problem.L: 138.0, problem.mu: 1.28}
+    continuized: {problem.L: 72.3, problem.mu: 1.01}
+    msda: {problem.L: 135.0, problem.mu: 1.28}
     opapc: {problem.L: 36.7, problem.mu: 0.622}
-    adom_plus: {problem.L: 946.0, problem.mu: 0.0605, algorithm.multi_consensus: false}
+    adom_plus: {problem.L: 1080.0, problem.mu: 0.0612, algorithm.multi_consensus: false}
     dproxsgt: {algorithm.eta: 0.0213, algorithm.order: semi_atc}
-    cdproxsgt: {algorithm.eta: 0.0219, algorithm.gamma_x: 0.965, algorithm.gamma_y: 0.64}
+    cdproxsgt: {algorithm.eta: 0.0221, algorithm.gamma_x: 1.0, algorithm.gamma_y: 0.753}
     gradient_tracking: {algorithm.eta: 0.0213, algorithm.order: semi_atc}
     prox_gt_sa: {algorithm.eta: 0.0214, algorithm.gossip: 1, algorithm.order: semi_atc}
     deepstorm: {algorithm.eta: 0.0214, algorithm.beta: 0.268}
@@ -44,14 +44,14 @@ baselines:
     dlm: {algorithm.eta: 0.0178, algorithm.penalty: 2.67}
     lt_admm: {algorithm.eta: 0.00339, algorithm.penalty: 11.4, algorithm.local_steps: 16}
     decentlam: {algorithm.eta: 0.000123, algorithm.momentum: 0.981}
-    qg_dsgdm: {algorithm.eta: 0.000138, algorithm.momentum: 0.94}
+    qg_dsgdm: {algorithm.eta: 0.000114, algorithm.momentum: 0.954}
     lead: {algorithm.eta: 0.0212, algorithm.gamma: 1.0, algorithm.alpha: 0.62}
     sgp: {algorithm.eta: 0.00197}
     push_diging: {algorithm.eta: 0.0213}
     ab: {algorithm.eta: 0.0228}
     choco_sgd: {algorithm.eta: 0.00206, algorithm.gamma: 1.0}
     beer: {algorithm.eta: 0.0108, algorithm.gamma: 0.539}
-    dfedavg: {algorithm.eta: 0.000126, algorithm.local_steps: 16, algorithm.momentum: 0.0}
+    dfedavg: {algorithm.eta: 0.000136, algorithm.local_steps: 15, algorithm.momentum: 0.0}
     extragradient: {algorithm.eta: 0.00215}
   unsettled: [lt_admm]
   task: xd0aab0bba7
