@@ -7,6 +7,8 @@ from types import ModuleType
 import numpy as np
 import pandas as pd
 import pytest
+from scipy.optimize import least_squares
+from scipy.stats import median_abs_deviation
 from sklearn.linear_model import PoissonRegressor
 from support.runs import prepared_run
 
@@ -89,7 +91,7 @@ def test_the_error_on_an_exposure_leads_to_the_fit_of_scikit_learn():
     ("delta", "data", "sections", "finding"),
     [
         (1, {}, {}, "1 is far below the spread"),
-        (2, {}, {}, "2 is far below the spread"),
+        (0.5, {}, {}, "0.5 is far below the spread"),
         (50, {}, {}, None),
         (50, {"target": "max"}, {}, "50 exceeds the span 0.9"),
         (0.01, {"target": "max"}, {}, None),
@@ -103,8 +105,38 @@ def test_a_note_relates_the_delta_of_huber_to_the_labels(delta, data, sections, 
     p = prepared_run(scenario({"kind": "huber", "delta": delta}, WAGES, data) | sections)
     notes = [note for note in notes_at_start(p) if note.startswith("problem.loss.delta")]
     assert [finding in note for note in notes] == ([True] if finding else [])
-    advised = pytest.approx(np.abs(WAGES - WAGES.mean()).mean(), rel=0.03) if delta == 1 else None
+    advised = pytest.approx(median_abs_deviation(WAGES), rel=0.03) if delta == 1 else None
     assert overrides_of(findings_at_start(p)).get("problem.loss.delta") == advised
+
+
+def test_the_advice_on_raw_wages_with_typing_errors_gives_a_robust_fit():
+    """Outliers neither raise the advised delta nor hide the intercept, and a suitable delta gets no note."""
+    rng = np.random.default_rng(1)
+    features = np.c_[rng.integers(8, 20, 1200), rng.uniform(0, 40, 1200)]
+    wages = 12000 + features @ [2500, 600] + 6000 * rng.standard_t(1.8, 1200)
+    wages[::50] *= 100
+    sections = scenario("huber", wages, features=features) | {"algorithm": {"kind": "nids"}}
+    del sections["problem"]["data"]["bias"], sections["problem"]["data"]["normalise"]
+    advice = overrides_of(findings_at_start(prepared_run(sections)))
+    delta = advice.pop("problem.loss.delta")
+    assert delta == pytest.approx(median_abs_deviation(wages), rel=0.05)
+    assert advice == {"problem.data.normalise": "columns", "problem.data.bias": True}
+
+    sections = scenario({"kind": "huber", "delta": delta}, wages, features=features) | {"algorithm": {"kind": "nids"}}
+    result = fedsim.run(sections | {"schedule": {"horizon": 200}})
+    reference = least_squares(
+        lambda b: features @ b[:2] + b[2] - wages, [2500, 600, 12000], loss="huber", f_scale=delta
+    )
+    assert [*result.coefficients()] == pytest.approx(reference.x, rel=1e-3)
+    assert not result.facts["notes"]
+
+
+@pytest.mark.parametrize("usual", [0, 7000.1])
+def test_labels_that_are_mostly_equal_have_a_spread(usual):
+    """Their median deviation is 0, which is no delta."""
+    labels = usual + 40 * WAGES * (X[:, 1] > 0.5)
+    advice = overrides_of(findings_at_start(prepared_run(scenario("huber", labels))))
+    assert advice["problem.loss.delta"] == pytest.approx(np.abs(labels - usual).mean(), rel=0.05)
 
 
 def test_without_L_the_private_advice_explains_the_radius_and_gives_none():
