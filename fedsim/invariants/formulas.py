@@ -108,11 +108,17 @@ def _notes_on_tiles(formula: Formula, is_private: bool) -> list[str]:
 
 
 class _ReadOnlyViews(TorchFunctionMode):
-    """Refuses to write to a view. In a tile, `data[node]` is a copy, but a plain call would change the user's data."""
+    """Refuses to write to an indexed tensor. In a tile, `data[node]` is a copy, but in a plain call, it is a view."""
+
+    def __init__(self) -> None:
+        self._indexed: dict[int, torch.Tensor] = {}  # by address, which no other tensor gets while they are kept
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        is_in_place = _IN_PLACE.fullmatch(getattr(func, "__name__", "")) or kwargs.get("inplace")
-        if is_in_place and args[0]._base is not None:
+        name = getattr(func, "__name__", "")
+        if name == "__getitem__":
+            self._indexed[args[0].untyped_storage().data_ptr()] = args[0]
+        is_in_place = _IN_PLACE.fullmatch(name) or kwargs.get("inplace")
+        if is_in_place and args[0].untyped_storage().data_ptr() in self._indexed:
             raise RuntimeError("the formula writes to a view")
         return func(*args, **kwargs)

@@ -98,4 +98,7 @@ def test_the_comparison_ignores_padding_and_leaves_the_data_alone():
 
     assert not notes_on(value, records=2, vectorised=True)
     assert torch.equal(centres, CENTRES)
+    assert not notes_on(lambda node, x: centres[0].expand(6, 2)[node].view(2).sub_(x).sum(), vectorised=True)
+    assert torch.equal(centres, CENTRES)
+    assert notes_on(lambda node, x: (x - centres[node]).mul_(2**-node).sum(), vectorised=True)
     assert not notes_on(lambda node, x: (CENTRES[node] - x) ** 2, records=[1, 2] * 3, vectorised=True)
