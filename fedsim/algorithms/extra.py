@@ -17,6 +17,15 @@ from fedsim.api.traits import Traits
 from fedsim.errors import InputError
 
 
+def _notes_on_asymmetry(method: str, setting: Setting) -> tuple[str, ...]:
+    if not len(setting.edges) or setting.mixing_changes or setting.mixing_eigenvalues is not None:
+        return ()
+    return (
+        f"the mixing matrix is not symmetric, so {method} may diverge at any step. If it does, use"
+        f" symmetric weights{', or gradient_tracking' * (not setting.problem.has_composite)}",
+    )
+
+
 @dataclass
 class ExtraState:
     """State of EXTRA.
@@ -73,13 +82,7 @@ class Extra(BoundedStep):
         return (1.0 + smallest_eigenvalue) / setting.L
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
-        if not len(setting.edges) or setting.mixing_changes or setting.mixing_eigenvalues is not None:
-            return super().notes(setting)
-        return (
-            *super().notes(setting),
-            f"the mixing matrix is not symmetric, so {self.called} may diverge at any step. If it does, use"
-            f" symmetric weights{', or gradient_tracking' * (not setting.problem.has_composite)}",
-        )
+        return *super().notes(setting), *_notes_on_asymmetry(self.called, setting)
 
     async def round(self, s: ExtraState, k: int, f: Oracle, rng: Draws) -> ExtraState:
         """Run one round: one gradient, one mixing."""
@@ -169,6 +172,9 @@ class ExactDiffusion(BoundedStep):
         if setting.L is None or setting.mixing_eigenvalues is None:
             return None
         return 2.0 / setting.L
+
+    def notes(self, setting: Setting) -> tuple[str, ...]:
+        return *super().notes(setting), *_notes_on_asymmetry(self.called, setting)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> DiffusionState:
         return DiffusionState(x=x0, z=x0, half=x0, memory=self.estimator.start(f, x0))

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 import torch
 from support.launching import cli
-from support.runs import interrupted_run
+from support.runs import interrupted_run, prepared_run
 
 import fedsim
 import fedsim.testing
@@ -283,6 +283,42 @@ def test_a_refusal_only_recommends_methods_that_run(topology):
     if isinstance(topology, nx.DiGraph):
         with pytest.raises(InputError, match=r"Use an undirected graph\. If"):
             run(polytopes(), "nids", topology=topology)
+
+
+@slow
+@pytest.mark.filterwarnings("ignore::fedsim.FedsimWarning")
+@pytest.mark.parametrize("kind", ["function", "ranking"])
+@pytest.mark.parametrize("topology", [RING, {"kind": "server", "n": N}, nx.DiGraph([*nx.cycle_graph(N).edges, (3, 0)])])
+def test_the_refusal_of_gradients_only_recommends_methods_that_run(kind, topology, tmp_path):
+    """Gossip needs edges and a matrix that preserves the mean, and only one method can use ranks."""
+    file = tmp_path / "boxes.py"
+    file.write_text("def function(x, node):\n    return x @ x\ndef ranking(points, node):\n    return [0, 1]\n")
+    problem = {"kind": kind, "function": f"{file}:{kind}", "dim": 2, "lower": -1, "upper": 1}
+    with pytest.raises(InputError, match="is a black box") as refusal:
+        run(problem, {"kind": "fedavg", "lr": 0.1}, topology=topology)
+    listed = re.findall(r"\w*zo\w*", str(refusal.value).partition("; use")[2])
+    assert len(listed) == (1 if kind == "ranking" else 6 if topology == RING else 4)
+    keys = {"mu": 0.01, "m": 4, "k": 2} if kind == "ranking" else {}
+    for method in listed:
+        run(problem, {"kind": method, "lr": 0.1, **keys}, 1, topology=topology)
+
+
+@slow
+@pytest.mark.parametrize("kind", ["extra", "nids", "exact_diffusion"])
+def test_exact_methods_warn_of_a_directed_ring(kind):
+    """They diverge on it even with small steps, and a refusal may have recommended them."""
+    ring = nx.cycle_graph(N, nx.DiGraph)
+    notes = run(dispatch(), {"kind": kind, "eta": 0.5}, 1, topology=ring).facts["notes"]
+    assert [f"not symmetric, so {kind} may diverge at any step" in note for note in notes] == [True]
+
+
+@slow
+def test_check_offers_no_automatic_penalty_for_a_program():
+    """It would need L."""
+    p = prepared_run(
+        {"problem": dispatch(), "topology": RING, "algorithm": {"kind": "admm"}, "schedule": {"horizon": 1}}
+    )
+    assert "has no auto" in repr(p.algorithm.constants(p.setting))
 
 
 @slow
