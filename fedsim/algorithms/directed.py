@@ -13,6 +13,7 @@ import torch
 
 from fedsim.algorithms.gradient_method import GradientMethod
 from fedsim.api.algorithm import Draws, Oracle
+from fedsim.api.one_pass import tracked
 from fedsim.api.requests import Mix, Rows
 from fedsim.api.traits import Traits
 
@@ -124,7 +125,7 @@ class PushDIGing(GradientMethod):
         """Run one round: one gradient, one mixing."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         # y tracks the mean gradient. Dividing u by the push-sum weights v removes the bias of the mixing.
-        unmixed_y = s.y + g - s.g
+        unmixed_y = tracked(s.y, g, s.g)
         is_model_or_gradient = (True, True, False)  # of each part of the message; v is only a number
         u, y, v = await Mix((s.u - self.step * unmixed_y, unmixed_y, s.v), "column", models=is_model_or_gradient)
         return TrackedPushState(x=u / v, u=u, v=v, y=y, g=g, memory=memory)
@@ -184,5 +185,5 @@ class AB(GradientMethod):
         x = await Mix(s.x - self.step * s.y, "row")
         # `start` has computed gradient number 0, so round k computes number k + 1.
         g, memory = self.estimator(f, x, s.memory, k + 1, self.batch, rng)
-        y = await Mix(s.y + g - s.g, "column")
+        y = await Mix(tracked(s.y, g, s.g), "column")
         return TrackerState(x=x, y=y, g=g, memory=memory)

@@ -20,9 +20,10 @@ from pydantic import AfterValidator, Field
 
 from fedsim.api.algorithm import Constant
 from fedsim.api.frozen import field_values, with_fields
+from fedsim.api.one_pass import LARGE, descended
 from fedsim.api.problem import Problem
 from fedsim.api.ranges import Fraction, NonNegativeFloat, NonNegativeInt, Positive
-from fedsim.api.rows import LARGE, descended, parts
+from fedsim.api.rows import parts
 from fedsim.api.step_sizes import StepSize
 from fedsim.errors import InputError
 from fedsim.system.kernels import njit

@@ -5,7 +5,7 @@ import torch
 
 import fedsim
 from fedsim.algorithms.optimisers import SGD, Adam
-from fedsim.api.rows import LARGE, descended
+from fedsim.api.one_pass import LARGE, descended
 from fedsim.api.step_sizes import Constant, Cosine, Inverse, Listed, Polynomial, Step, largest
 from fedsim.errors import InputError
 
