@@ -79,6 +79,11 @@ class Runner(Protocol):
         """
         return False
 
+    @property
+    def replaces_generators(self) -> bool:
+        """Whether no custom code draws from the global generators before the runner seeds or restores them again."""
+        return False
+
     @abstractmethod
     def start(self) -> None:
         """Set the initial state, and compile the kernels."""

@@ -42,6 +42,7 @@ class Outputs:
 
     Attributes:
         has_metrics: whether the algorithm defines `state_metrics`.
+        may_draw: whether the models or these metrics may call custom code, which may use the global generators.
     """
 
     def __init__(self, run: Run, features: Features, streams: Streams) -> None:
@@ -56,6 +57,12 @@ class Outputs:
         self._has_custom_algorithm = not comes_with_fedsim(run.algorithm)
         self._has_custom_problem = not comes_with_fedsim(run.problem)
         self._has_custom_code = self._has_custom_algorithm or self._has_custom_problem
+        # The `state_metrics` of built-in methods only read their state.
+        self.may_draw = (
+            bool(self._has_local_model or run.algorithm.models())
+            or (self._has_final_model and (self._has_custom_algorithm or not run.algorithm._final_model_is_x))
+            or (self.has_metrics and self._has_custom_algorithm)
+        )
         # Further functions of a custom algorithm could change the models in place while they are observed.
         has_functions = self.has_metrics or run.algorithm.models() or hasattr(run.algorithm, "prediction")
         self._needs_copy = self._has_custom_algorithm and bool(has_functions)
