@@ -10,7 +10,7 @@ from typing import Any
 
 from fedsim.cli.job import is_rank_zero
 
-MESSAGE = "Compiling numerical code. This can take a minute, but only once for each part."
+MESSAGE = "Compiling numerical code can take a minute. Later runs reuse it, except for a custom loss."
 SECONDS_BEFORE_MESSAGE = 0.5  # seconds of compilation after which the message is shown
 
 
