@@ -64,10 +64,11 @@ def dproxsgt(n: int) -> Case:
 
 
 def large_table(n: int) -> Case:
-    """Return one epoch on a table with the features and classes of covtype."""
+    """Return ten epochs of large batches on a table with the features and classes of covtype."""
     scenario = shipped("dproxsgt-ring20", topology={"kind": "ring", "n": n}, record=WITHOUT_METRICS)
     scenario["problem"]["data"] = {"kind": "synthetic_classification", "samples": 200_000 // n, "dim": 54, "classes": 7}
-    return Case(scenario, 10, 10 + 200_000 // n // 8, lambda _: plain_methods.dproxsgt(n, 200_000, 54, 7, every=0))
+    size = scenario["algorithm"]["batch"]["size"] = 20_000 // n
+    return Case(scenario, 10, 110, lambda _: plain_methods.dproxsgt(n, 200_000, 54, 7, every=0, batch_size=size))
 
 
 def cdproxsgt(n: int) -> Case:

@@ -92,7 +92,7 @@ def dadao(n, exchanges, dim=10, records=100):
         yield (v[:, 0] ** 2).sum(1).mean()
 
 
-def dproxsgt(n, records=1797, features=65, classes=10, every=50):
+def dproxsgt(n, records=1797, features=65, classes=10, every=50, batch_size=8):
     """Softmax regression with an l1 term on a ring. With `every=0`, there are no metrics."""
     rng = np.random.default_rng(0)
     each = round(records / n)
@@ -100,7 +100,7 @@ def dproxsgt(n, records=1797, features=65, classes=10, every=50):
     x = np.zeros((n, features, classes))
     y, old, eta, l1 = x.copy(), x.copy(), 0.1, 1e-3
     metrics = None
-    for k, batch in enumerate(epochs(rng, n, each, 8)):
+    for k, batch in enumerate(epochs(rng, n, each, batch_size)):
         inputs = a[batch]
         g = inputs.mT @ softmax_slopes(inputs @ x, b[batch])
         y = ring(y + g - old)

@@ -1,8 +1,7 @@
-"""Small rounds of custom methods against a bare loop of torch: `python -m benchmarks.small_rounds [NAME ...]`.
+"""Small rounds of custom methods against a bare loop of NumPy: `python -m benchmarks.small_rounds [NAME ...]`.
 
 Each method is gradient tracking on a ring of 20 nodes with ten parameters, and records the loss and the consensus error
-in every round. The loop has the same operations of torch, and uses torch's own random numbers. Times are CPU times, and
-the best of several turns.
+in every round. The loop has the same formulas. Times are CPU times, and the best of several turns.
 """
 
 from __future__ import annotations
@@ -90,34 +89,35 @@ def simulated(extra: str, rounds: int) -> float:
 
 def bare(extra: str, rounds: int) -> float:
     """Return the last loss of the loop."""
-    signed = torch.tensor(FEATURES * (2 * LABELS - 1)[..., None])
-    identity = torch.eye(NODES, dtype=torch.float64)
-    mixing = (identity + identity.roll(1, 0) + identity.roll(-1, 0)) / 3
+    signed = FEATURES * (2 * LABELS - 1)[..., None]
+    identity = np.eye(NODES)
+    mixing = (identity + np.roll(identity, 1, 0) + np.roll(identity, -1, 0)) / 3
     generator = np.random.default_rng(0)
 
-    def gradient(x: torch.Tensor) -> torch.Tensor:
-        return L2 * x - (signed * torch.sigmoid(-(signed @ x[..., None]))).mean(dim=1)
+    def gradient(x: np.ndarray) -> np.ndarray:
+        slopes = 1 / (1 + np.exp(signed @ x[..., None]))
+        return L2 * x - (slopes.mT @ signed)[:, 0] / RECORDS
 
-    x = torch.zeros(NODES, DIM, dtype=torch.float64)
+    x = np.zeros((NODES, DIM))
     y = g = gradient(x)
     rows = []
     for _ in range(rounds):
         x = mixing @ x - (STEP * generator.random() if extra == "rng.shared" else STEP) * y
         new = gradient(x)
         if extra == "rng.normal":
-            new = new + 0.01 * torch.randn_like(new)
+            new = new + 0.01 * generator.normal(size=new.shape)
         if extra == "clipping":
-            new = clipped(new)
+            new = new * np.minimum(0.5 / np.linalg.norm(new, axis=1, keepdims=True), 1)
         if extra == "top-k":
-            largest = y.abs().topk(KEPT, dim=1).indices
-            y = torch.zeros_like(y).scatter(1, largest, y.gather(1, largest))
+            sizes = np.abs(y)
+            y = np.where(sizes >= np.partition(sizes, -KEPT, axis=1)[:, -KEPT, None], y, 0)
         y = mixing @ y + new - g
         g = new
-        mean = x.mean(dim=0)
-        loss = torch.nn.functional.softplus(-(signed @ mean)).mean() + L2 / 2 * mean @ mean
-        rows.append([float(loss), float((x - mean).square().sum(dim=1).mean())])
+        mean = x.mean(axis=0)
+        loss = np.logaddexp(0, -(signed @ mean)).mean() + L2 / 2 * mean @ mean
+        rows.append([float(loss), float(np.square(x - mean).sum() / NODES)])
         if extra == "state_metrics":
-            rows[-1].append(float(y.square().sum(dim=1).mean()))
+            rows[-1].append(float(np.square(y).sum() / NODES))
     return rows[-1][0]
 
 
@@ -134,7 +134,7 @@ def measure(extra: str) -> None:
         assert abs(simulated(extra, 20) - bare(extra, 20)) < 1e-6
     works = partial(simulated, extra, 1), partial(simulated, extra, ROUNDS + 1), partial(bare, extra, ROUNDS)
     fixed, whole, loop = np.min([list(map(seconds, works)) for _ in range(TURNS)], axis=0)
-    report(f"{ROUNDS:,} small rounds of a custom method ({extra}), against torch", whole - fixed, loop)
+    report(f"{ROUNDS:,} small rounds of a custom method ({extra}), against NumPy", whole - fixed, loop)
     if extra == "plain":
         report("a warm run of one round, against one round of that loop", fixed, loop / ROUNDS)
 
