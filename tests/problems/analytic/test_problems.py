@@ -126,6 +126,19 @@ def test_records_are_added_one_after_another():
                 assert (gradient[node].numpy() == total).all()
 
 
+def test_softmax_adds_its_records_one_after_another():
+    """A batch of any length, also with weights of 0, has the bits of the sum of its single records."""
+    rng = np.random.default_rng(5)
+    data = Data(rng.normal(size=(12, 11)), np.arange(12) % 3, {}, "made", "multiclass", ("a", "b", "c"))
+    problem = Multinomial(data, [np.arange(12)], l2=0.0)
+    x, node = torch.from_numpy(rng.normal(size=(1, problem.dim))), np.arange(1)
+    for size in range(1, 11):
+        indices = rng.integers(0, 12, (1, size))
+        weights = np.where(rng.random((1, size)) < 0.3, 0.0, rng.random((1, size)))
+        singles = [problem.gradient(x, node, Minibatch(indices[:, [j]], weights[:, [j]])) for j in range(size)]
+        assert torch.equal(problem.gradient(x, node, Minibatch(indices, weights)), sum(singles))
+
+
 def test_the_bounded_penalty_sets_the_largest_curvature_and_is_not_convex():
     """The Hessian at 0 attains L_i, that of the penalty alone is negative at 1."""
     problem, nodes, step = made("nonconvex"), np.arange(N), 1e-5
