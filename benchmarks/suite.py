@@ -25,7 +25,8 @@ from fedsim.algorithms.spaces import MAIN_METHODS
 from fedsim.results.answer import WORK_COSTS, View, work_text
 from fedsim.results.comparison.caveats import grid_edges_by_variant, without_edge_mark
 from fedsim.results.comparison.curves import final_quartiles
-from fedsim.results.comparison.tables import short, spread_text
+from fedsim.results.comparison.section import short
+from fedsim.results.comparison.tables import spread_text
 from fedsim.results.plots import best_of
 from fedsim.results.result import StudyResult
 from fedsim.scenario.load import load_study

@@ -126,7 +126,7 @@ def _side_by_side(heads: list[str], rows: Rows, width: int) -> list[Table]:
 
     Each row has a variant's name, and a median with quartiles (a spread) for each further heading in `heads`.
     """
-    from fedsim.results.comparison.tables import texts
+    from fedsim.results.comparison.section import texts
 
     cells = []
     for name, spreads in rows:
@@ -192,8 +192,8 @@ def _fitting_cells(rows: Rows, room: int) -> list[list[Cell]]:
     A spread takes one line, such as "2 [1, 3]", if all columns of numbers then fit into `room` characters. Otherwise,
     it becomes the pair ("2", "[1, 3]"), which is printed on two lines.
     """
+    from fedsim.results.comparison.section import texts as spread_pair
     from fedsim.results.comparison.tables import spread_text
-    from fedsim.results.comparison.tables import texts as spread_pair
 
     number_columns = zip(*(spreads for _name, spreads in rows), strict=True)
     width_on_one_line = sum(max(len(spread_text(spread)) for spread in column) for column in number_columns)

@@ -27,7 +27,8 @@ from fedsim.results.comparison.curves import final_quartiles, outcome_summary
 from fedsim.results.comparison.grouping import RunsByVariant
 from fedsim.results.comparison.notes import notes_of, overlap_notes
 from fedsim.results.comparison.question import Question
-from fedsim.results.comparison.tables import spread_text, texts
+from fedsim.results.comparison.section import texts
+from fedsim.results.comparison.tables import spread_text
 from fedsim.results.folder import PAGE, write_whole
 from fedsim.results.labels import Labels, labelled
 from fedsim.results.ownership import refuse_unsafe_folder
