@@ -7,13 +7,13 @@ backward pass visits the pieces in reverse order. The gradients of the sent toke
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.moe import model
+from fedsim.moe import model, quantiles
 from fedsim.moe.losses import Losses
 from fedsim.moe.model import Gating, Shape, Weights
 from fedsim.moe.selection import kept
@@ -49,7 +49,8 @@ class ExpertPass(NamedTuple):
 class Host:
     """Forward and backward pass of one host.
 
-    `loads` and `sent` count the selections of each expert before and after dropping, int64 `[layers, E]`.
+    `loads` and `sent` count the selections of each expert before and after dropping, int64 `[layers, E]`. For the rule
+    `quantile`, `margin_counts` has a tensor `[1, E, margins]` for each layer.
 
     Args:
         weights: common weights, as leaves. Their gradients are added up over micro-batches.
@@ -78,6 +79,7 @@ class Host:
         # How often this host's tokens have selected each expert: in total, and without the dropped selections.
         self.loads = np.zeros((shape.layers, shape.experts), np.int64)
         self.sent = np.zeros_like(self.loads)
+        self.margin_counts: list[Any] = [0] * shape.layers
 
     def begin(self, text: torch.Tensor) -> None:
         """Start a micro-batch, and run it through block 0, which has no experts.
@@ -102,6 +104,10 @@ class Host:
         gating = model.gate(self.shape, self.weights, block, expert_inputs, self.bias[layer], self.rule)
         self.micro_loads[layer] = gating.loads
         self.loads[layer] += gating.loads
+        if self.rule == "quantile":
+            biased = gating.scores.detach().double() + torch.from_numpy(self.bias[layer]).to(residual.device)
+            owners = gating.experts.new_zeros(len(biased))
+            self.margin_counts[layer] += quantiles.margin_counts(biased, gating.experts, owners)
 
         slots, counts = self._slots_to_send(gating)  # a slot is `token * top_k + choice`
         self.sent[layer] += counts

@@ -29,11 +29,13 @@ class Family(NamedTuple):
         decoder: the class around the routers that gets the attention mask.
         form: the form of the router.
         normalises: for `SOFTMAX`, whether the gates are divided by their sum. By default, `norm_topk_prob` says so.
+        rounds_bias: for `OWN_BIAS`, whether `from_pretrained` converts the bias to the type of the weights.
     """
 
     decoder: str
     form: Form
     normalises: bool | None = None
+    rounds_bias: bool = False
 
 
 FAMILY_BY_ROUTER = {
@@ -56,10 +58,10 @@ FAMILY_BY_ROUTER = {
     "KimiLinearTopkRouter": Family("KimiLinearModel", Form.OWN_BIAS),
     "MiMoV2FlashTopkRouter": Family("MiMoV2FlashModel", Form.OWN_BIAS),
     "MiniCPM5MoeTopkRouter": Family("MiniCPM5MoeModel", Form.OWN_BIAS),
-    "MiniMaxM3VLTopKRouter": Family("MiniMaxM3VLTextModel", Form.OWN_BIAS),
+    "MiniMaxM3VLTopKRouter": Family("MiniMaxM3VLTextModel", Form.OWN_BIAS, rounds_bias=True),
     "NemotronHTopkRouter": Family("NemotronHModel", Form.OWN_BIAS),
     "SolarOpenTopkRouter": Family("SolarOpenModel", Form.OWN_BIAS),
-    "Step3p7TopKRouter": Family("Step3p7TextModel", Form.OWN_BIAS),
+    "Step3p7TopKRouter": Family("Step3p7TextModel", Form.OWN_BIAS, rounds_bias=True),
     "FlexOlmoTopKRouter": Family("FlexOlmoModel", Form.SOFTMAX),
     "LaraMiniTopKRouter": Family("LaraMiniModel", Form.SOFTMAX),
     "MellumTopKRouter": Family("MellumModel", Form.SOFTMAX),

@@ -40,7 +40,8 @@ async def gossiped(
 ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     """Exchange one message. Return the mixed biases, the new offsets, and the estimated loads of all n hosts.
 
-    All tensors are `[rows, layers, E]` on the CPU, and the message starts on `device`. `loads` are the hosts' own.
+    All tensors are `[rows, layers, E]` on the CPU, and the message starts on `device`. `loads` are the hosts' own. For
+    the rule `quantile`, they and the offsets have another axis for the margins.
     """
     message = (offset + loads).to(device), bias.to(device)
     y, mixed_bias = (part.cpu() for part in await Mix(message, starts_at_zero=(True, False)))

@@ -6,9 +6,10 @@ import math
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
-from fedsim.moe import rules
+from fedsim.moe import quantiles, rules
 from fedsim.moe.rules import Balancing
 from fedsim.moe.selection import Selected, kept
 from fedsim.moe.streams import to_scores
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
 # Sums over a host's tokens, in this order: selected scores, the same with biases, benefits of switching, the host's
 # part of sum eps (A - L)^2, scores after dropping, dropped slots, gates, regret, auxiliary loss.
 SUM_NAMES = ("score", "biased", "benefit", "penalty", "kept", "dropped", "gate", "regret", "aux")
-_ONLY_SELECT = ("none", "sign", "prop", "tanh", "mult")  # These rules need nothing but loads and totals.
 
 
 class Routed(NamedTuple):
@@ -27,12 +27,12 @@ class Routed(NamedTuple):
 
     Attributes:
         loads: selections of each host's tokens, int64 `[hosts, layers, E]`.
-        proposals: see `HostRouting.proposal`, `[hosts, layers, E]`.
+        proposals: see `HostRouting.proposal`, `[hosts, layers, E]`. For the rule `quantile`, its `margin_counts`.
         sums: totals `[hosts, SUM_NAMES, layers]`. Those that do not apply to the rule are 0.
     """
 
     loads: NDArray[np.int64]
-    proposals: NDArray[np.float64]
+    proposals: NDArray[Any]
     sums: NDArray[np.float64]
 
 
@@ -57,7 +57,7 @@ def route(
     sums = np.zeros((len(hosts), len(SUM_NAMES), problem.layers))
     total = by_name(sums)
     n_tokens = problem.records[hosts, None]
-    if rule.bias_rule in _ONLY_SELECT and rule.capacity_factor is None:
+    if rule._rule in ("none", *rules.COUNTING_RULES) and rule.capacity_factor is None:
         loads, score, biased = problem.select_on_hosts(batch, hosts, bias, multiply=rule.bias_rule == "mult")
         total["score"][:] = total["kept"][:] = score
         total["biased"][:] = biased
@@ -70,6 +70,12 @@ def route(
             proposals[row, layer] = routing.proposal()
             for name, value in routing.sums().items():
                 total[name][row, layer] = value
+
+    if rule.bias_rule == "quantile":
+        scores, owners = problem.biased_scores(batch, hosts, bias)
+        experts = problem.select(scores, np.zeros(problem.experts)).experts
+        counts = quantiles.margin_counts(*map(torch.from_numpy, (scores, experts, owners)), n=bias[..., 0].size)
+        proposals = counts.numpy().reshape(*bias.shape, -1)
 
     if best_bias is not None:
         _, _, best_biased = problem.select_on_hosts(batch, hosts, np.tile(best_bias, (len(hosts), 1, 1)))

@@ -14,7 +14,7 @@ from fedsim.api.algorithm import Constant, Draws, Oracle, Setting, SyncAlgorithm
 from fedsim.api.requests import Mean, Rows, Shared, Sum
 from fedsim.data.holding import holding_of
 from fedsim.errors import InputError
-from fedsim.moe import rules, theory
+from fedsim.moe import quantiles, rules, theory
 from fedsim.moe.gossip import gossiped, require_graph, sums_loads
 from fedsim.moe.host_routing import by_name, route
 from fedsim.moe.replay_metrics import View, metrics_of_all_biases
@@ -23,6 +23,7 @@ from fedsim.moe.rules import Balancing
 
 MAX_SCORES_FOR_OPTIMUM = 2**17  # largest batch for which `oracle: auto` computes every optimum: about 0.1 s
 MAX_SCORES_WITH_GROUP_LIMITS = 2**13  # the same with group limits, which need an integer program: some seconds
+MAX_SCORES_FOR_CURVATURE = 2**19  # largest sample whose optimal biases a run computes for its report: under 1 s
 
 
 @dataclass
@@ -31,8 +32,8 @@ class ReplayState:
 
     Attributes:
         bias: biases for the last batch, `[rows, layers, E]`.
-        velocity: momentum of the rule `tanh`.
-        proposal: next biases (rule `qb`) or gradients (rule `aux_loss`).
+        velocity: momentum of the rule `tanh`, or memory of a custom rule.
+        proposal: next biases (rule `qb`), gradients (`aux_loss`), or the known counts above the margins (`quantile`).
         own: selections of the host's tokens, int64 `[rows, layers, E]`.
         known: loads that the host's rule uses, newest first, int64 `[rows, delay + 1, layers, E]`.
         sums: float64 `[rows, 9 * layers]`, see `fedsim.moe.host_routing.SUM_NAMES`.
@@ -70,6 +71,11 @@ class RouterReplay(Balancing, SyncAlgorithm):
     selects by gamma (1 + p). `qb` computes the quantile prices of each host's part. Their negative mean over the hosts
     is the bias of the next batch.
 
+    `quantile` has no step size. A token's cut-off lies halfway between its last selected score and the next lower one.
+    Each expert counts its tokens above the 21 margins 0 and +-4^-9, ..., +-1 around their cut-offs, and hosts add up or
+    track these counts instead of loads. The bias falls by `1 - ema` times the margin at which the interpolated count is
+    L. For a custom rule, see the guide on experts.
+
     With `bias_sync: gossip`, a host only sends to its neighbours in the graph. One message in each step mixes its
     biases and a tracker of its loads a: `y, p = W (y + a - a-, p)`, where y and the last loads a- start at 0. The rule
     then takes `n y` for A. With `bias_delay`, y tracks the delayed loads. This form is fedsim's own, and the papers'
@@ -96,6 +102,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
         oracle: computation of the exact optimum, within the group limits. `each` computes it for every batch, and
             `none` never. By default (`auto`), fedsim leaves it out if every batch is different and has more than 2^17
             scores in all layers. With group limits, it leaves it out for batches of more than 2^13 scores.
+            With `none`, or with many scores, only `check` estimates the curvature and the stable rate.
         regret: also route with the best fixed bias, and record the regret, the sum of D(p; batch) - D(p*; batch).
         comparator: best fixed bias p* by layer and expert. By default, it is the bias that balances a large sample of
             the stream.
@@ -129,6 +136,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
     _problem: Any = field(default=None, init=False, repr=False)
     _sums_loads: bool = field(default=True, init=False, repr=False)
     _best: Any = field(default=None, init=False, repr=False)
+    _is_checked: ClassVar[bool] = False  # `check` sets this, and waits for all constants.
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ReplayState:
         """Route the first batch with the initial biases."""
@@ -136,7 +144,9 @@ class RouterReplay(Balancing, SyncAlgorithm):
         bias = x0.double().reshape(len(x0), problem.layers, problem.experts)
         batch = problem.batch(0, rng.shared("router scores"))
         state = await self._route(batch, bias, velocity=torch.zeros_like(bias), last=None, f=f)
-        return replace(state, offset=torch.zeros_like(bias)) if self.bias_sync == "gossip" else state
+        if self.bias_sync != "gossip":
+            return state
+        return replace(state, offset=torch.zeros_like(self._counts(state), dtype=bias.dtype))
 
     async def round(self, s: ReplayState, k: int, f: Oracle, rng: Draws) -> ReplayState:
         """Update the biases from the last loads, then route batch k + 1."""
@@ -144,16 +154,19 @@ class RouterReplay(Balancing, SyncAlgorithm):
         if offset is None:
             bias, velocity = await self._next_biases(s, step=k + 1)
         else:
-            bias, offset, loads = await gossiped(self, s.bias, offset, s.known[:, -1], f.n, k + 1, s.bias.device)
+            bias, offset, loads = await gossiped(self, s.bias, offset, self._counts(s), f.n, k + 1, s.bias.device)
             bias, velocity = rules.updated(self, bias, s.velocity, loads, self._problem.top_k, k + 1)
         batch = self._problem.batch(k + 1, rng.shared("router scores"))
         return replace(await self._route(batch, bias, velocity, last=s, f=f), offset=offset)
 
+    def _counts(self, s: ReplayState) -> torch.Tensor:
+        """Return each host's input to the rule: the delayed loads, or the counts above the margins."""
+        return s.proposal if self.bias_rule == "quantile" else s.known[:, -1]
+
     async def _next_biases(self, s: ReplayState, step: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the biases and their momentum (velocity) after a step, according to the balancing rule."""
         if self.bias_rule not in ("aux_loss", "qb"):
-            delayed_loads = s.known[:, -1]
-            return rules.updated(self, s.bias, s.velocity, delayed_loads, self._problem.top_k, step)
+            return rules.updated(self, s.bias, s.velocity, self._counts(s), self._problem.top_k, step)
 
         proposal = await Mean(s.proposal.flatten(1)) if self.bias_sync == "global" else s.proposal
         proposal = proposal.reshape(-1, *s.bias.shape[1:])
@@ -174,7 +187,10 @@ class RouterReplay(Balancing, SyncAlgorithm):
         own_loads, proposal, totals = map(torch.from_numpy, routed)
 
         loads = own_loads.new_zeros(1, problem.layers, problem.experts)
-        if self._sums_loads:
+        if self._sums_loads and self.bias_rule == "quantile":
+            counts = (await Sum(proposal.flatten(1))).reshape(1, *proposal.shape[1:])
+            loads, proposal = counts[..., quantiles.LOAD].clone(), counts.repeat(len(bias), 1, 1, 1)
+        elif self._sums_loads:
             loads = (await Sum(own_loads.flatten(1))).reshape(1, problem.layers, problem.experts)
         newest_loads = loads.expand_as(own_loads) if self.bias_sync == "global" else own_loads
         if last is None:
@@ -230,7 +246,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
         """Return all metrics that have a meaning for this rule and these scores."""
         problem = self._problem
         has_dual = self._selects_by_common_added_bias
-        keeps_one_global_bias = self.bias_rule in ("none", "qb", *rules.LOAD_BASED_RULES) and self.bias_sync == "global"
+        keeps_one_global_bias = self._rule in ("none", "qb", *rules.COUNTING_RULES) and self.bias_sync == "global"
         has_new_batches_of_one_distribution = not problem.repeats_one_batch and not problem.distribution_changes
         applies = {
             "score_ratio": self._has_optimum,
@@ -275,15 +291,15 @@ class RouterReplay(Balancing, SyncAlgorithm):
                 "algorithm.bias_rule: expert_choice fills every expert to its capacity. Remove "
                 "capacity_factor and group limits"
             )
-        resolved = self.derived(_problem=problem, _sums_loads=sums_loads(self))
+        resolved = self._with_function(setting.base).derived(_problem=problem, _sums_loads=sums_loads(self))
         if not self.regret:
             return resolved
 
         if not resolved._selects_by_common_added_bias:
             raise InputError(
                 "algorithm.regret: the regret needs selection by score plus a bias that is equal on "
-                "all hosts. Use bias_rule sign, prop, tanh, qb or none, bias_sync global, and no "
-                "group limits"
+                "all hosts. Use bias_rule sign, prop, tanh, quantile, qb, none or a custom rule, bias_sync global, "
+                "and no group limits"
             )
         if self.comparator is None:
             return resolved.derived(_best=problem.best_fixed)
@@ -331,6 +347,8 @@ class RouterReplay(Balancing, SyncAlgorithm):
         """Return warnings about the rule, about a rate that makes the loads oscillate, and about a missing optimum."""
         problem = self._problem
         notes = list(rules.notes(self, problem.p.score_func))
+        if self.bias_rule == "qb" and (problem.n > 1 or problem.has_group_limits):
+            notes.append(rules.NOTE_ON_QB)
         rate = self.bias_update_rate
         is_constant_prop = self.bias_rule == "prop" and self.bias_schedule == "const"
         if is_constant_prop and self._is_curvature_known and rate > self._stable_rate:
@@ -351,7 +369,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
 
         The dual function only describes such a selection.
         """
-        additive = self.bias_rule in ("none", "sign", "prop", "tanh", "qb")
+        additive = self._rule in ("none", "sign", "prop", "tanh", "qb", "quantile", "custom")
         return additive and self.bias_sync == "global" and not self._problem.has_group_limits
 
     @property
@@ -375,7 +393,12 @@ class RouterReplay(Balancing, SyncAlgorithm):
     @property
     def _is_curvature_known(self) -> bool:
         """Whether the theory of the dual function applies to this rule, and its curvature could be estimated."""
-        return self._selects_by_common_added_bias and bool(self._problem.bias_and_curvatures)
+        problem = self._problem
+        if not self._selects_by_common_added_bias or self._rule in ("quantile", "custom") or holding_of(problem):
+            return False
+        # The estimate needs an exact assignment, which can take far longer than the run.
+        is_wanted = self._is_checked or (self.oracle != "none" and problem.held_out.size <= MAX_SCORES_FOR_CURVATURE)
+        return is_wanted and bool(problem.bias_and_curvatures)
 
     @property
     def _largest_curvature(self) -> float:
@@ -411,7 +434,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
         # i.i.d. layers are alike, so only the first has an estimate.
         _optimal_bias, curvature = problem.bias_and_curvatures[0]
         return theory.predicted_regret(
-            self.bias_rule,
+            self._rule,
             self.bias_schedule,
             self.bias_update_rate,
             self.error_unit,

@@ -37,7 +37,7 @@ _MIN_TOKENS_PER_EXPERT_FOR_CURVATURE = 40
 
 @dataclass(frozen=True)
 class RouterScoresParameters(Parameters):
-    """Scores of tokens for experts, on which you can test any balancing rule.
+    """Scores of tokens for experts, on which you can test built-in and custom balancing rules.
 
     Attributes:
         tokens: number of tokens in a global batch, T. The hosts have equal parts of it. By default, it is 512, or the
@@ -278,6 +278,18 @@ class RouterScores(Problem):
         scores = batch.scores if batch.order is None else batch.scores.take(batch.order, axis=1)
         places = self._host_ends[hosts], self._host_ends[hosts + 1]
         return select_on_hosts(scores, *places, bias, self.top_k, self.groups, self.groups_per_token, multiply)
+
+    def biased_scores(self, batch: Batch, hosts: Nodes, bias: NDArray) -> tuple[NDArray[np.float64], NDArray[np.int64]]:
+        """Return these hosts' scores plus their `bias [hosts, layers, E]`, with a row for each layer and token.
+
+        The second result has the place of each row's bias, `host * layers + layer`, with the index of the host.
+        """
+        sizes = np.diff(self._host_ends)[hosts]
+        owners = np.arange(len(hosts)).repeat(sizes)
+        places = np.arange(len(owners)) + (self._host_ends[hosts + 1] - sizes.cumsum())[owners]
+        scores = batch.scores.take(places if batch.order is None else batch.order[places], axis=1)
+        rows = (owners * self.layers + np.arange(self.layers)[:, None]).ravel()
+        return scores.reshape(-1, self.experts) + bias.reshape(-1, self.experts)[rows], rows
 
     def tokens_of(self, batch: Batch, host: int) -> NDArray[np.int64] | slice:
         """Return the index of a host's tokens in a batch."""

@@ -4,19 +4,27 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import Literal
+from pathlib import Path
+from typing import Any, ClassVar, Literal, Self, get_args
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fedsim.api.frozen import with_fields
 from fedsim.api.ranges import Count, Fraction, NonNegativeInt, Positive
 from fedsim.errors import InputError
+from fedsim.moe import custom_rule, quantiles
 
-Rule = Literal[
-    "none", "sign", "prop", "tanh", "mult", "aux_loss", "qb", "bip", "sinkhorn", "expert_choice", "force_balanced"
-]
-LOAD_BASED_RULES = ("sign", "prop", "tanh", "mult")  # rules that only use loads
+TrainingRule = Literal["none", "sign", "prop", "tanh", "mult", "quantile"]
+Rule = Literal[TrainingRule, "aux_loss", "qb", "bip", "sinkhorn", "expert_choice", "force_balanced"]
+LOAD_BASED_RULES = ("sign", "prop", "tanh", "mult", "custom")  # rules that only use loads
+COUNTING_RULES = (*LOAD_BASED_RULES, "quantile")  # rules whose inputs add up over hosts and micro-batches
+COUNTING_RULES_TEXT = "sign, prop, tanh, mult, quantile or a custom rule"
+NOTE_ON_QB = (
+    "bias_rule qb averages the quantiles of each host's last micro-batch, and ignores group limits, so the loads can"
+    " stay unequal. Use bias_rule quantile, which balances the whole batch"
+)
 
 
 @dataclass(frozen=True)
@@ -24,10 +32,11 @@ class Balancing:
     """Options of a balancing rule. The names are those of common training systems.
 
     Attributes:
-        bias_rule: rule that updates the biases. `sign`, `prop`, `tanh` and `mult` use the loads. `aux_loss` uses the
-            gradient of an auxiliary loss, and `qb` the quantiles of the last batch. `bip`, `sinkhorn` and
-            `expert_choice` use the scores of the current batch on each host. `force_balanced` ignores the scores.
-            `none` keeps the biases.
+        bias_rule: rule that updates the biases. `sign`, `prop`, `tanh` and `mult` use the loads, and so does a
+            custom function: `file.py:name`, or `{kind: file.py:name}` with its keys. `quantile` uses the quantiles of
+            the whole last batch, and `qb` the mean of the hosts' quantiles. `aux_loss` uses the gradient of an
+            auxiliary loss. `bip`, `sinkhorn` and `expert_choice` use the scores of the current batch on each host.
+            `force_balanced` ignores the scores. `none` keeps the biases.
         bias_update_rate: step size u of the biases.
         bias_schedule: step size in step n = 1, 2, ...: u (`const`), u / sqrt(n) (`inv_sqrt`) or u / n (`inv_n`).
         error_unit: unit of the load error L - A: `relative` to L, `fraction` of all tokens, or number of `tokens`.
@@ -42,14 +51,14 @@ class Balancing:
         kappa: factor of the error in the rule `tanh`.
         momentum: momentum factor of the rule `tanh`.
         rule_rounds: number of iterations of `qb` and `bip`, and largest number of iterations of `sinkhorn`.
-        ema: weight of the old bias in the rule `qb`.
+        ema: weight of the old bias in the rules `quantile` and `qb`.
         capacity_factor: capacity factor cf. An expert accepts ceil(cf K T / E) slots of each host's T tokens and drops
             the others. By default, it accepts all.
         drop_policy: slots that an expert accepts: those with the highest scores (`probs`), or the first ones
             (`position`).
     """
 
-    bias_rule: Rule = "sign"
+    bias_rule: Rule | custom_rule.Custom = "sign"
     bias_update_rate: Positive = 1e-3
     bias_schedule: Literal["const", "inv_sqrt", "inv_n"] = "const"
     error_unit: Literal["relative", "fraction", "tokens"] = "relative"
@@ -65,6 +74,18 @@ class Balancing:
     ema: Fraction = 0.0
     capacity_factor: Positive | None = None
     drop_policy: Literal["probs", "position"] = "probs"
+    _function: ClassVar[Any] = None  # of a custom rule
+
+    @property
+    def _rule(self) -> str:
+        """The name of a built-in rule, or "custom"."""
+        return self.bias_rule if isinstance(self.bias_rule, str) and self.bias_rule in get_args(Rule) else "custom"
+
+    def _with_function(self, base: Path, key: str = "algorithm.bias_rule") -> Self:
+        """Return a copy with the function of a custom rule, whose file is in the folder `base`."""
+        if self._rule != "custom":
+            return self
+        return with_fields(self, _function=custom_rule.function_of(self.bias_rule, base, key))
 
     def is_frozen(self, n: int) -> bool:
         """Return whether the biases stay constant from step n on."""
@@ -87,29 +108,33 @@ def refuse_contradictions(rule: Balancing) -> None:
     """
     if rule.momentum and rule.bias_rule != "tanh":
         raise InputError(f"algorithm.momentum: got {rule.momentum}, but only bias_rule tanh has momentum")
-    # `ema` is the old bias's weight in a moving average, which only quantile balancing (qb) uses.
-    if rule.ema and rule.bias_rule != "qb":
-        raise InputError(f"algorithm.ema: got {rule.ema}, but only bias_rule qb averages its biases")
-    if rule.bias_delay and rule.bias_rule not in LOAD_BASED_RULES:
+    if rule.ema and rule.bias_rule not in ("qb", "quantile"):
+        raise InputError(f"algorithm.ema: got {rule.ema}, but only bias_rule quantile and qb average their biases")
+    if rule.bias_delay and rule.bias_rule == "quantile":
+        raise InputError(f"algorithm.bias_delay: got {rule.bias_delay}, but quantile needs the last batch. Remove it")
+    if rule.bias_delay and rule._rule not in LOAD_BASED_RULES:
         raise InputError(f"algorithm.bias_delay: got {rule.bias_delay}, but {rule.bias_rule} does not depend on loads")
-    if rule.bias_sync == "gossip" and rule.bias_rule not in LOAD_BASED_RULES:
+    if rule.bias_sync == "gossip" and rule._rule not in COUNTING_RULES:
         raise InputError(
             f"algorithm.bias_sync: gossip tracks the loads, which bias_rule {rule.bias_rule} does not use. Use one of"
-            f" {', '.join(LOAD_BASED_RULES)}, or bias_sync: global"
+            f" {COUNTING_RULES_TEXT}, or bias_sync: global"
         )
 
 
 def notes(rule: Balancing, score_func: str) -> tuple[str, ...]:
-    """Return warnings about a rule that does not suit the scores, and about a cap without effect."""
-    return *_notes_on_scores(rule, score_func), *notes_on_cap(rule)
+    """Return warnings about a rule that does not suit the scores, and about keys without effect."""
+    return *_notes_on_scores(rule, score_func), *notes_on_keys(rule)
 
 
-def notes_on_cap(rule: Balancing) -> tuple[str, ...]:
-    """Return a warning if `bias_cap` is set for a rule that does not limit its biases."""
-    if rule.bias_cap is None or rule.bias_rule in LOAD_BASED_RULES:
-        return ()
-    alternatives = ", ".join(LOAD_BASED_RULES)
-    return (f"bias_cap has no effect with bias_rule {rule.bias_rule}. Remove it, or use one of {alternatives}",)
+def notes_on_keys(rule: Balancing) -> tuple[str, ...]:
+    """Return warnings about keys that are set, but have no effect with this rule."""
+    name = rule._rule
+    if rule.bias_cap is not None and name not in COUNTING_RULES:
+        return (f"bias_cap has no effect with bias_rule {name}. Remove it, or use one of {COUNTING_RULES_TEXT}",)
+    of_others = ("kappa", "rule_rounds")
+    unused = {"custom": of_others, "quantile": ("bias_update_rate", "bias_schedule", "error_unit", *of_others)}
+    changed = [key for key in unused.get(name, ()) if getattr(rule, key) != getattr(Balancing, key)]
+    return tuple(f"{key} has no effect with bias_rule {name}. Remove it" for key in changed)
 
 
 def _notes_on_scores(rule: Balancing, score_func: str) -> tuple[str, ...]:
@@ -129,20 +154,25 @@ def _notes_on_scores(rule: Balancing, score_func: str) -> tuple[str, ...]:
 def updated(
     rule: Balancing, bias: torch.Tensor, velocity: torch.Tensor, loads: torch.Tensor, top_k: int, step_number: int
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return the experts' biases and their momentum (velocity) after one step that favours underloaded experts.
+    """Return the experts' biases and their memory (velocity) after one step that favours underloaded experts.
 
     The load error is the mean load minus an expert's load. Rules that do not use loads change nothing here. This is the
     dual step of Han & Zhong, and Algorithm 1 of Wang et al.
 
     Args:
         bias, velocity: `[..., experts]`. Their data type is used for the computation.
-        loads: counts or their estimates, broadcastable to the biases. Each token counts for `top_k` experts.
+        loads: counts or their estimates, broadcastable to the biases. Each token counts for `top_k` experts. The rule
+            `quantile` takes its `margin_counts` instead, which have one more axis.
     """
     rate = rule.rate(step_number)
-    if rule.bias_rule not in LOAD_BASED_RULES or rate == 0.0:
+    if rule._rule not in COUNTING_RULES or rate == 0.0:
         return bias, velocity
+    if rule.bias_rule == "quantile":
+        return _after_step(rule, bias, (rule.ema - 1) * quantiles.balancing_margin(loads.to(bias.dtype))), velocity
     error = _load_error(loads.to(bias.dtype), top_k, rule.error_unit)
-    if rule.bias_rule == "tanh":  # a bounded step with momentum; `kappa` scales the error
+    if rule._rule == "custom":
+        direction, velocity = custom_rule.applied(rule._function, error, velocity)
+    elif rule.bias_rule == "tanh":  # a bounded step with momentum; `kappa` scales the error
         velocity = rule.momentum * velocity + torch.tanh(rule.kappa * error)
         direction = velocity
     elif rule.bias_rule == "prop":  # a step in proportion to the error

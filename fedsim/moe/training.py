@@ -6,17 +6,18 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, ClassVar, Literal, NamedTuple
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, get_args
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from pydantic import BeforeValidator
 
 from fedsim.api.algorithm import Constant, Draws, Oracle, Setting, SyncAlgorithm
 from fedsim.api.ranges import Fraction, NonNegativeFloat, NonNegativeInt, Positive
 from fedsim.api.requests import Mean, Route, Rows, Shared, Sum
 from fedsim.errors import InputError
-from fedsim.moe import model, rules, theory
+from fedsim.moe import custom_rule, model, quantiles, rules, theory
 from fedsim.moe.byte_language import ByteLanguage
 from fedsim.moe.expert_host import Host
 from fedsim.moe.gossip import gossiped, require_graph, sums_loads
@@ -70,6 +71,16 @@ class _RoundTrip(NamedTuple):
     to_owners: _Addresses
 
 
+def _trainable(rule: Any) -> Any:
+    """Return a rule, or raise an error if it needs the whole batch in one place."""
+    if rule in get_args(rules.Rule) and rule not in get_args(rules.TrainingRule):
+        raise InputError(
+            f"got {rule}, but training supports none, {rules.COUNTING_RULES_TEXT}. For an auxiliary loss, use"
+            " aux_loss_coeff with bias_rule none; router_replay supports the other rules"
+        )
+    return rule
+
+
 @dataclass(frozen=True)
 class MoETraining(Step, SyncAlgorithm):
     """Trains a language model with a mixture of experts, which are distributed over the hosts.
@@ -96,6 +107,11 @@ class MoETraining(Step, SyncAlgorithm):
     most tokens.
 
     Attributes:
+        bias_rule: rule that updates the biases, as in `router_replay`. `sign`, `prop`, `tanh` and `mult` use the loads,
+            and so does a custom function: `file.py:name`, or `{kind: file.py:name}` with its keys. `quantile` uses the
+            quantiles of all micro-batches of a step. `none` keeps the biases.
+        rule_rounds: not available, because no rule for training iterates.
+        ema: weight of the old bias in the rule `quantile`.
         learning_rate: learning rate of AdamW.
         learning_rate_end: final learning rate, which a cosine schedule reaches in the last step. By default, the
             learning rate stays constant after the warm-up.
@@ -130,6 +146,7 @@ class MoETraining(Step, SyncAlgorithm):
     routes_anywhere: ClassVar[bool] = True
     paper: ClassVar[str] = "Wang et al., arXiv 2408.15664, Algorithm 1"
 
+    bias_rule: Annotated[rules.TrainingRule | custom_rule.Custom, BeforeValidator(_trainable)] = "sign"
     learning_rate: Positive = 2e-3
     learning_rate_end: NonNegativeFloat | None = None
     warmup: NonNegativeInt = 20
@@ -152,16 +169,12 @@ class MoETraining(Step, SyncAlgorithm):
         problem = setting.problem
         if not isinstance(problem, ByteLanguage):
             raise InputError(f"moe_training needs problem 'byte_language', got {problem.kind!r}")
-        if self.bias_rule not in ("none", *rules.LOAD_BASED_RULES):
-            raise InputError(
-                f"algorithm.bias_rule: got {self.bias_rule}, but training supports none, "
-                f"{', '.join(rules.LOAD_BASED_RULES)}. For an auxiliary loss, use aux_loss_coeff with "
-                "bias_rule none; router_replay supports the other rules"
-            )
+        _trainable(self.bias_rule)  # Nothing has checked the keys of a Python object yet.
         rules.refuse_contradictions(self)
         require_graph(self, setting)
+        resolved = self._with_function(setting.base).derived(_problem=problem, _sums_loads=sums_loads(self), _steps=0)
         if self.learning_rate_end is None:
-            return self.derived(_problem=problem, _sums_loads=sums_loads(self), _steps=0)
+            return resolved
         # The cosine schedule of the learning rate lasts for the whole run.
         if self.learning_rate_end > self.learning_rate or setting.rounds <= self.warmup:
             raise InputError(
@@ -169,7 +182,7 @@ class MoETraining(Step, SyncAlgorithm):
                 f" ({self.learning_rate:g}), and the schedule ({setting.rounds} steps) must outlast warmup"
                 f" ({self.warmup})"
             )
-        return self.derived(_problem=problem, _sums_loads=sums_loads(self), _steps=setting.rounds)
+        return resolved.derived(_steps=setting.rounds)
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         notes = rules.notes(self, self._problem.p.score_func)
@@ -214,6 +227,7 @@ class MoETraining(Step, SyncAlgorithm):
         zero_expert_moment = torch.zeros_like(experts)
         zero_bias = torch.zeros(rows, shape.layers, shape.experts, dtype=torch.float64)
         known = torch.zeros(rows, self.bias_delay + 1, shape.layers, shape.experts, dtype=torch.int64)
+        offset = zero_bias[..., None].repeat(1, 1, 1, len(quantiles.MARGINS)) if self._rule == "quantile" else zero_bias
         return TrainingState(
             weights=weights,
             m=zero_moment,
@@ -227,7 +241,7 @@ class MoETraining(Step, SyncAlgorithm):
             sent=known[:, 0],
             known=known,
             loss=torch.zeros(rows, 1, dtype=torch.float64),
-            offset=zero_bias if self.bias_sync == "gossip" else None,
+            offset=offset if self.bias_sync == "gossip" else None,
         )
 
     async def round(self, s: TrainingState, k: int, f: Oracle, rng: Draws) -> TrainingState:
@@ -254,20 +268,21 @@ class MoETraining(Step, SyncAlgorithm):
             s.experts, s.m_experts, s.v_experts, expert_gradients * scale, k, shape.expert_sizes()
         )
 
-        # Update the biases. Before round `bias_delay`, no loads are old enough, and equal ones leave them unchanged.
+        # Update the biases. Before round `bias_delay`, no loads are old enough.
         own_loads = torch.from_numpy(np.stack([host.loads for host in hosts]))
-        newest_loads = own_loads
+        has_margins = self.bias_rule == "quantile"
+        counts = torch.stack([torch.cat(host.margin_counts) for host in hosts]).cpu() if has_margins else own_loads
         if self._sums_loads:
-            total_loads = await self._total_loads(own_loads)
-            newest_loads = own_loads if self.bias_sync == "local" else total_loads.expand_as(own_loads)
+            total = await self._total_loads(counts)
+            counts = counts if self.bias_sync == "local" else total.expand_as(counts)
+        newest_loads = counts[..., quantiles.LOAD] if has_margins else counts
         known = torch.cat([newest_loads[:, None], s.known[:, :-1]], dim=1)
-        loads = known[:, -1]
-        bias, offset = s.bias, s.offset
+        loads = counts if has_margins else known[:, -1]
+        bias, velocity, offset = s.bias, s.velocity, s.offset
         if offset is not None:
             bias, offset, loads = await gossiped(self, bias, offset, loads, f.n, k + 1, problem.text.device)
-        if k < self.bias_delay:
-            loads = torch.ones_like(own_loads)
-        bias, velocity = rules.updated(self, bias, s.velocity, loads, shape.top_k, step_number=k + 1)
+        if k >= self.bias_delay:
+            bias, velocity = rules.updated(self, bias, velocity, loads, shape.top_k, step_number=k + 1)
 
         return TrainingState(
             weights=weights,
@@ -331,7 +346,7 @@ class MoETraining(Step, SyncAlgorithm):
         if self.capacity_factor is not None:
             tokens = self.sequences * problem.p.sequence
             capacity = math.ceil(self.capacity_factor * shape.top_k * tokens / shape.experts)
-        return Host(shape, common, experts, s.bias[row].numpy(), self.bias_rule, capacity, self.drop_policy)
+        return Host(shape, common, experts, s.bias[row].numpy(), self._rule, capacity, self.drop_policy)
 
     async def _run_micro_batch(self, hosts: list[Host], f: Oracle) -> NDArray[np.float64]:
         """Run the forward and backward pass, and return each host's loss, weighted by `1 / accumulation`.

@@ -93,7 +93,7 @@ class TrainingView:
         return self._metric_of_last_step(name) if has_trained else None
 
     def _validation(self) -> dict[str, Any]:
-        return self.problem.evaluate(torch.from_numpy(self.model), self.mean_bias, self.settings.bias_rule)
+        return self.problem.evaluate(torch.from_numpy(self.model), self.mean_bias, self.settings._rule)
 
     def _metric_of_last_step(self, name: str) -> float:
         """Return a metric of the last step's loss, traffic or loads."""

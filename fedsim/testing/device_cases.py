@@ -35,6 +35,12 @@ DP_GD = {"kind": "dp_gd", "eta": 0.1, "clip_grad": 0.5}
 DIFF2 = {**DP_GD, "kind": "diff2_gd", "restart_period": 2, "clip_diff": 0.2}
 
 
+def smooth_rule(error: torch.Tensor, memory: torch.Tensor, decay: float) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the direction and the next memory of a custom balancing rule."""
+    memory = decay * memory + torch.tanh(error)
+    return memory, memory
+
+
 class Words(nn.Module):
     """An embedding, an LSTM or GRU, and a last layer."""
 
@@ -198,6 +204,9 @@ CASES: dict[str, Case] = {
     "fzoos_gossip": case({"kind": "fzoos_gossip", "features": 40, "server_active": 5, "local_steps": 2}, topology=RING),
     "moe_training": case(BALANCED, problem=EXPERTS),
     "moe_training-gossip": case({**BALANCED, "bias_sync": "gossip"}, problem=EXPERTS, topology=RING),
+    "moe-quantile": case({**BALANCED, "bias_rule": "quantile", "accumulation": 2}, problem=EXPERTS),
+    "moe-quantile-gossip": case({**BALANCED, "bias_rule": "quantile", "bias_sync": "gossip"}, RING, EXPERTS),
+    "moe-custom-rule": case({**BALANCED, "bias_rule": {"kind": smooth_rule, "decay": 0.6}}, problem=EXPERTS),
     "moe-groups": case(
         {**BALANCED, "aux_loss_coeff": 0.1, "aux_loss_scope": "sequence", "simbal_coeff": 0.1, "bias_rule": "mult"},
         problem={**EXPERTS, "num_expert_groups": 5, "num_limited_groups": 2, "moe_shared_experts": 1},

@@ -270,5 +270,14 @@ CASES: dict[str, Section | list[Section]] = {
     "dp_gossip": _case(STAR, LOGISTIC, {"kind": "dp_gossip", **CLIPPED}, privacy={**PRIVATE, "trust": "local"}),
     "moe_training": _case(SERVER, LANGUAGE, {"kind": "moe_training"}),
     "router_replay": _case(SERVER, SCORES, {"kind": "router_replay"}),
+    "moe_training, quantile": _case(SERVER, LANGUAGE, {"kind": "moe_training", "bias_rule": "quantile", "ema": 0.3}),
+    "router_replay, quantile": _case(
+        RING, SCORES, {"kind": "router_replay", "bias_rule": "quantile", "bias_sync": "gossip"}
+    ),
+    "router_replay, custom rule": _case(
+        SERVER,
+        SCORES,
+        {"kind": "router_replay", "bias_rule": {"kind": f"{Path(__file__).with_name('client.py')}:rule", "decay": 0.6}},
+    ),
 }
 ON_TWO_RANKS = ("dadao", "a2cid2", "dproxsgt", "cdproxsgt", "fedavg", "diff2_gd", "moe_training")

@@ -11,3 +11,8 @@ def normed(features, outputs):
     from torch import nn
 
     return nn.Sequential(nn.Linear(features, 4, bias=False), nn.BatchNorm1d(4), nn.Tanh(), nn.Linear(4, outputs))
+
+
+def rule(error, memory, decay):
+    """Return the direction and the next memory of a balancing rule."""
+    return error + memory, decay * (memory + error)

@@ -592,7 +592,7 @@ def test_workloads_are_what_they_are_called():
     ("keys", "words"),
     [
         ({"bias_rule": "sign", "momentum": 0.5}, "only bias_rule tanh has momentum"),
-        ({"bias_rule": "sign", "ema": 0.5}, "only bias_rule qb averages its biases"),
+        ({"bias_rule": "sign", "ema": 0.5}, "only bias_rule quantile and qb average their biases"),
         ({"bias_rule": "qb", "bias_delay": 2}, "qb does not depend on loads"),
     ],
 )

@@ -1,6 +1,7 @@
 """`fedsim.moe.balance` with the real classes of `transformers`, in tiny configurations."""
 
 import copy
+import warnings
 from types import SimpleNamespace
 
 import pytest
@@ -25,6 +26,8 @@ FAMILIES = {
 TOKENS = torch.randint(2, 32, (16, 9), generator=torch.Generator().manual_seed(0))
 MASK = (torch.arange(9) < 3 + torch.arange(16)[:, None] % 7).long()
 RULE = {"bias_rule": "tanh", "momentum": 0.5, "bias_schedule": "inv_sqrt", "bias_update_rate": 0.03}
+
+CUSTOM_RULE = {"kind": "fedsim.testing.device_cases:smooth_rule", "decay": 0.3}
 
 
 def tiny(family, **options):
@@ -329,13 +332,77 @@ def test_a_trainer_updates_once_in_a_step_and_resumes(tmp_path):
     assert torch.equal(*returned(jobs_of_trainers, 2, tmp_path))
 
 
-def routers_on_both_devices(rank):
+def job_with_micro_batches(rank, rule):
+    """Return MaxVio in six steps, the last biases, and those of a run that was resumed after three steps."""
+    torch.distributed.init_process_group("gloo")
+    tokens = torch.randint(2, 32, (8, 4, 9), generator=torch.Generator().manual_seed(rank))
+
+    def steps(model, balancers):
+        for _ in range(3):
+            for micro_batch in tokens:
+                model.train()(micro_batch, MASK[:4], labels=micro_batch).loss.backward()
+            balancers.update()
+            yield balancers.maxvio
+
+    model = tiny("DeepseekV3")
+    model.activation_checkpointing_enable()
+    balancers = fedsim.moe.balance(model, **rule)
+    maxvio = [*steps(model, balancers)]
+    if rank == 0:
+        model.save_pretrained("saved0")
+    torch.distributed.barrier()
+    maxvio += steps(model, balancers)
+    assert all(balancer.loads.sum() == 2 * 8 * 2 * MASK[:4].sum() for balancer in balancers)
+
+    loaded = type(model).from_pretrained("saved0")
+    resumed = fedsim.moe.balance(loaded, **rule)
+    resumed.load("saved0")
+    assert [*steps(loaded, resumed)] == maxvio[3:]
+    return maxvio, biases(balancers), biases(resumed)
+
+
+@pytest.mark.parametrize("rule", [{"bias_rule": "quantile"}, {"bias_rule": CUSTOM_RULE, "bias_update_rate": 0.03}])
+def test_limited_groups_and_micro_batches_are_balanced_on_two_processes(rule, tmp_path):
+    """Both ranks get the same biases for a DeepSeek-V3, and a saved model continues with the same steps."""
+    pytest.importorskip("transformers")
+    (maxvio, *first), (_, *second) = returned(job_with_micro_batches, 2, tmp_path, rule)
+    assert maxvio[-1] < 0.5 * maxvio[0]
+    assert all(torch.equal(first[0], bias) for bias in (*first, *second))
+
+
+def test_qb_recommends_quantile_once_for_a_model():
+    """The routers of a DeepSeek-V3 have limited groups."""
+    with pytest.warns(fedsim.FedsimWarning, match="Use bias_rule quantile") as caught:
+        fedsim.moe.balance(tiny("DeepseekV3"), bias_rule="qb")
+    assert len(caught) == 1
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_saving_warns_if_loading_rounds_the_biases(dtype, tmp_path):
+    """This happens to a MiniMax-M3 in half precision."""
+    transformers = pytest.importorskip("transformers")
+    sizes = {"dense_intermediate_size": 8, "shared_intermediate_size": 8, "head_dim": 8, "rotary_dim": 4}
+    config = transformers.AutoConfig.for_model(
+        "minimax_m3_vl_text", **COMMON, **sizes, num_local_experts=8, bos_token_id=1, use_cache=False
+    )
+    model = transformers.AutoModelForCausalLM.from_config(config, dtype=dtype).train()
+    balancers = fedsim.moe.balance(model)
+    model(TOKENS)
+    balancers.update()
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        model.save_pretrained(tmp_path)
+    loaded = fedsim.moe.balance(transformers.AutoModelForCausalLM.from_pretrained(tmp_path))
+    is_rounded = not torch.equal(biases(loaded), biases(balancers))
+    assert is_rounded == (dtype == torch.bfloat16) == any("will round" in str(one.message) for one in caught)
+
+
+def routers_on_both_devices(rank, rule):
     models = [(tiny(family), device) for device in ("cpu", far.NAME) for family in ("DeepseekV3", "Mixtral")]
     states = torch.randn(MASK.numel(), 16)
     far.install()
     results = []
     for model, device in models:
-        balancers = fedsim.moe.balance(model, **RULE)
+        balancers = fedsim.moe.balance(model, **rule)
         router = model.to(device).model.layers[0].mlp.gate
         model.model.forward = lambda attention_mask, router=router: router(states.to(attention_mask.device))
         for _ in range(2):
@@ -348,9 +415,10 @@ def routers_on_both_devices(rank):
 
 
 @pytest.mark.skipif(far.SETUP is None, reason="torch can imitate a device since version 2.9")
-def test_balancers_move_with_their_model(tmp_path):
+@pytest.mark.parametrize("rule", [RULE, {"bias_rule": "quantile"}, {"bias_rule": CUSTOM_RULE}])
+def test_balancers_move_with_their_model(rule, tmp_path):
     """On an imitated GPU, the routers get the biases of the CPU."""
     pytest.importorskip("transformers")
-    (results,) = returned(routers_on_both_devices, 1, tmp_path, launcher=False)
+    (results,) = returned(routers_on_both_devices, 1, tmp_path, rule, launcher=False)
     assert all(bias.any() for bias in results)
     torch.testing.assert_close(results[:2], results[2:])
