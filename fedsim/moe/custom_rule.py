@@ -15,7 +15,7 @@ from fedsim.components import registry
 from fedsim.errors import InputError, quoted
 from fedsim.system.annotations import signature
 
-_SECTION = {"type": "object", "properties": {"kind": {"type": "string", "pattern": ".+:.+"}}, "required": ["kind"]}
+_SECTION = {"type": "object", "properties": {"kind": {"type": "string", "pattern": ":"}}, "required": ["kind"]}
 Custom = (
     Annotated[str, Field(pattern=".+:.+")]
     | Annotated[dict[str, Any], WithJsonSchema(_SECTION)]

@@ -4,7 +4,7 @@
 name: router-quantile
 claim: >-
   Without tuning, `quantile` balances about as well as `sign` and `prop` with the best of ten rates. On Granite's
-  held-out batches, it ends at a MaxVio of 0.23 with a server and 0.25 on a ring, and the tuned rules at 0.23 to 0.24.
+  recorded batches, it ends at a MaxVio of 0.23 with a server and 0.25 on a ring, and the tuned rules at 0.23 to 0.24.
   Under drift, it has 0.10 on both, with no clear difference from them, whose best rates are then 4 to 32 times as
   large. It sends 21 times the bytes of `sign` with a server, and 11 times on a ring. (One minute.)
 topology: {kind: server, n: 8}
