@@ -36,7 +36,7 @@ def test_a_note_names_the_key_in_which_a_variant_differs_from_the_baselines(tmp_
     variants = {"mine": {"algorithm": {"kind": "atc"}, **own}}
     study = fedsim.run(STUDY | common, variants=variants, folder=tmp_path / "study")
     for notes in fedsim.answer(study).caveats, fedsim.compare(study).attrs["notes"]:
-        named = [note.partition(" differs between mine")[0] for note in notes if "and the baselines" in note]
+        named = [note.partition(" differs between mine and")[0] for note in notes if "and the baselines" in note]
         assert named == ([key] if key else [])
     assert ("and the baselines" in latex(fedsim.compare(study))) == bool(key)
 
@@ -55,6 +55,7 @@ def test_a_note_says_that_only_some_methods_return_their_best_point(tmp_path, re
     study = fedsim.run(sections, variants=variants, folder=tmp_path / "study")
     for notes in fedsim.answer(study).caveats, fedsim.compare(list(study.runs)).attrs["notes"]:
         assert ("belong to the best point so far" in str(notes)) == (returned == "best")
+        assert ("set returned: last for a." in str(notes)) == (returned == "best")
 
 
 @pytest.mark.slow
