@@ -20,5 +20,11 @@ def tensor_bytes(tensor: torch.Tensor) -> NDArray[np.uint8]:
 
 def byte_blocks(tensor: torch.Tensor) -> Iterator[NDArray[np.uint8]]:
     """Yield `tensor_bytes` in small copies. To read a copy-on-write tensor directly would duplicate all of it."""
-    for block in tensor.detach().flatten().split(NUMBERS_PER_BLOCK):
-        yield tensor_bytes(block.clone())
+    tensor = tensor.detach()
+    if tensor.numel() <= NUMBERS_PER_BLOCK:
+        yield tensor_bytes(tensor.clone())
+    elif len(tensor) == 1:
+        yield from byte_blocks(tensor[0])
+    else:  # To flatten a view would copy it whole.
+        for rows in tensor.split(max(1, NUMBERS_PER_BLOCK * len(tensor) // tensor.numel())):
+            yield from byte_blocks(rows)
