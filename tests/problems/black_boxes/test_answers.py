@@ -219,3 +219,59 @@ def test_a_function_has_the_gradient_mode_of_the_caller(workers, has_gradients):
     with torch.set_grad_enabled(has_gradients):
         run = fedsim.run(scenario(problem, rounds=1, n=1))
     assert {*read_queries(run.folder)["value"], *run.metrics["loss"]} == {float(has_gradients)}
+
+
+TRAINING = """
+import torch
+from fedsim.problems.black_boxes.base import BlackBox
+
+def trained(x, node=0):
+    w = torch.rand(1, requires_grad=True)
+    for _ in range(int(4 * x[0])):  # The first points need no gradient.
+        ((w - 1) ** 2).sum().backward()
+        w.data -= 0.25 * w.grad
+    return (w.item() - 1) ** 2 + float(x[1] - 0.5) ** 2
+
+def project(x):
+    return x.clip(0, 0.3 + trained([0.5, 0.5]) / 100)
+
+def rank(points, node):
+    return torch.tensor([trained(x) for x in points]).argsort()
+
+def plain(x, node):
+    return float((x**2).sum())
+
+class Box(BlackBox):
+    def evaluate(self, points, node):
+        return torch.tensor([trained(x) for x in points], dtype=torch.float64)
+
+def box(n):
+    return Box(n, 2)
+"""
+FUNCTION = {"kind": "function", "function": "training.py:trained", "dim": 2, "start": [0.245, 0.1]}
+PROJECTED = {"function": "training.py:plain", "constraints": {"kind": "projection", "function": "training.py:project"}}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "problem",
+    [
+        FUNCTION,
+        FUNCTION | {"workers": 2},
+        FUNCTION | PROJECTED,
+        FUNCTION | {"kind": "ranking", "function": "training.py:rank"},
+        {"kind": "training.py:box"},
+    ],
+)
+def test_a_function_that_trains_works_under_no_grad(problem):
+    """The run has the digest and the counts of a script without `no_grad`."""
+    Path("training.py").write_text(TRAINING)
+    method = {"kind": "fedzo", "local_steps": 2}
+    if problem["kind"] == "ranking":
+        method = {"kind": "zo_rank_sgd", "lr": 0.05, "mu": 0.01, "m": 4, "k": 2}
+    sections = {"topology": {"kind": "server", "n": 2}, "problem": problem, "algorithm": method}
+    plain = fedsim.run(sections, schedule={"horizon": 8})
+    with torch.no_grad():
+        result = fedsim.run(sections, schedule={"horizon": 8})
+    assert (result.digest, result.facts["totals"]) == (plain.digest, plain.facts["totals"])
+    assert not result.facts["totals"].get("failures")
