@@ -25,7 +25,7 @@ _WHOLE = object()  # stands for a step that would run code
 
 
 class Read(NamedTuple):
-    """One use of a variable, whose content is `whole`. The steps of `path` lead from there to the `value` that counts."""
+    """One use of a variable. The steps of `path` lead from its `whole` content to the `value` that counts."""
 
     scope: Literal["global", "enclosing", "imported"]
     name: str
@@ -66,7 +66,7 @@ def reads(function: FunctionType) -> list[Read]:
             value, path = part, steps[: len(path) + 1]
         if type(value) is list and steps[len(path) :] == ((".", "append"),):
             value = LOG
-        all_reads.append(Read(source if isinstance(source, str) else "imported", name, whole, path, value))
+        all_reads.append(Read("imported" if isinstance(source, _Import) else source, name, whole, path, value))
     return all_reads
 
 
@@ -129,7 +129,7 @@ def _uses(code: CodeType, outer_sources: Mapping[str, Any]) -> Iterator[tuple[An
             continue
         # Since Python 3.13, one instruction may have two variables. The steps belong to the second.
         is_pair = "FAST" in operation and isinstance(instruction.argval, tuple)
-        name = instruction.argval[1] if is_pair else instruction.argval
+        name: Any = instruction.argval[1] if is_pair else instruction.argval
         if is_pair and operation.startswith("LOAD") and (first := instruction.argval[0]) in sources.keys() - cells:
             yield sources[first], first, ()
         if operation == "LOAD_GLOBAL" or (operation == "LOAD_NAME" and not name.startswith("__")):

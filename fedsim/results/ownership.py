@@ -17,6 +17,7 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.components import registry
 from fedsim.components.trust import Code, distrust_error, distrust_message, distrusting
 from fedsim.errors import InputError
 from fedsim.results.folder import RunFolder, is_original, write_facts
@@ -181,8 +182,14 @@ def refuse_objects(folder: Path, facts: Mapping[str, Any]) -> None:
 
 
 def object_sections_by_variant(result: Result | StudyResult) -> dict[str | None, tuple[str, ...]]:
-    """Return the sections that were given as Python objects, by variant."""
-    return {run.facts.get("variant"): tuple(run.facts.get("objects", ())) for run in result.runs}
+    """Return the sections that were Python objects or contained any, by variant."""
+    from fedsim.scenario.custom_code import names_in
+
+    sections = {}
+    for run in result.runs:
+        with_names = (key.partition(".")[0] for key in names_in(run.settings))
+        sections[run.facts.get("variant")] = tuple(dict.fromkeys([*run.facts.get("objects", ()), *with_names]))
+    return sections
 
 
 def objects_needed_again(
@@ -190,7 +197,7 @@ def objects_needed_again(
 ) -> dict[str | None, dict[str, Any]]:
     """Return the Python objects that a resumed run or study needs, as `{variant: {section: object}}`.
 
-    The variant is None for a run that has no variant.
+    The variant is None for a run that has no variant. Objects inside of other sections get their stored names.
 
     Args:
         result: the run or the study to resume.
@@ -198,41 +205,46 @@ def objects_needed_again(
         variants: the objects that the user passes for single variants.
 
     Raises:
-        InputError: an object is missing, or is not needed. The message contains the correct call.
+        InputError: an object is missing or is not needed, and the message has the correct call. Or a key differs.
     """
+    from fedsim.scenario.custom_code import hand_back, names_in
     from fedsim.scenario.provided_objects import objects_in
 
+    runs = {run.facts.get("variant"): run for run in result.runs}
     needed_by_variant = object_sections_by_variant(result)  # such as {"a": ("problem",), "b": ()}
-    # A variant's own objects override those for all variants. `str` converts the None of a single run.
-    passed_by_variant = {variant: {**given, **variants.get(str(variant), {})} for variant in needed_by_variant}
-
-    def lacks_object(variant: str | None) -> bool:
-        # A passed section may also be plain settings, so its key is not enough. `objects_in` builds the sections that
-        # involve objects, and looks up their relative file names in the folder.
-        sections_with_objects = objects_in(passed_by_variant[variant], result.folder).names
-        return any(section not in sections_with_objects for section in needed_by_variant[variant])
 
     def mismatch(complaint: str) -> InputError:
         correct_call = resume_call_text(repr(str(result.folder)), needed_by_variant)
         return InputError(f"{result.folder}: {complaint}. To resume, call {correct_call}")
 
+    def section_of(key: str) -> str:
+        return key.partition(".")[0]
+
     needed = list(dict.fromkeys(chain(*needed_by_variant.values())))
-    if any(lacks_object(variant) for variant in needed_by_variant):
-        raise mismatch(_description_of_objects(needed))
+    whole_by_variant = {}
+    for variant, run in runs.items():
+        # A variant's own objects override those for all variants. `str` converts the None of a single run.
+        passed = {**given, **variants.get(str(variant), {})}
+        replaced = run.facts.get("objects", ())
+        whole = whole_by_variant[variant] = {key: value for key, value in passed.items() if section_of(key) in replaced}
+        # A passed section may also be plain settings, so its key is not enough. `objects_in` builds the sections that
+        # involve objects.
+        if {*replaced} - {*objects_in(whole, run.base).names} - {section_of(key) for key in whole if "." in key}:
+            raise mismatch(_description_of_objects(needed))
 
-    passed = set(chain(given, *variants.values()))
-    if unneeded := passed - set(needed):
+        with_names = {section_of(key) for key in names_in(run.settings)}
+        hand_back(
+            {key: value for key, value in passed.items() if section_of(key) in with_names}, run.settings, run.base
+        )
+        if missing := [key for key, name in names_in(run.settings).items() if name not in registry.SCRIPT_OBJECTS]:
+            raise mismatch(_description_of_objects(missing))
+
+    if unneeded := {*map(section_of, chain(given, *variants.values()))} - {*needed}:
         raise mismatch(f"{' and '.join(sorted(unneeded))} was not an object. Remove it")
-
-    variant_names = {str(variant) for variant in needed_by_variant}
-    if any(name not in variant_names for name in variants):
+    if any(name not in map(str, runs) for name in variants):
         # A general text is enough here, because the correct call names the right variants.
         raise mismatch(_description_of_objects(needed))
-
-    return {
-        variant: {section: passed_by_variant[variant][section] for section in sections}
-        for variant, sections in needed_by_variant.items()
-    }
+    return whole_by_variant
 
 
 def resume_call_text(folder: str, objects: Mapping[str | None, Sequence[str]]) -> str:

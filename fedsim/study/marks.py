@@ -9,7 +9,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,13 +18,15 @@ import numpy as np
 
 from fedsim import __version__
 from fedsim.components import user_code
+from fedsim.parallel.collectives import connected
 from fedsim.privacy.ledger import FILE as LEDGER
 from fedsim.results.folder import MARKS, RUN, RunFolder, from_json, to_json, write_whole
 from fedsim.results.ownership import saved_scenario
 from fedsim.results.result import STUDY, Result, load
 from fedsim.results.versions import version_of
+from fedsim.runtime.inputs import of_all_ranks
 from fedsim.scenario.content import WEIGHTS
-from fedsim.scenario.provided_objects import content_of
+from fedsim.scenario.custom_code import plain_keys_in, with_stored_names, without_hashes
 
 if TYPE_CHECKING:
     from fedsim.scenario.load import Study
@@ -45,8 +47,9 @@ class Mark:
         source: for a sweep, the hash of its scenario as written.
         version: that of fedsim. The marks of 0.12.0 lack this field and the next ones.
         settings: the sections, the name and the seeds.
-        inputs: the data files and the code.
-        script: the Python objects, or None if they are unknown.
+        inputs: the files of data and code, and the records and the graph that the script has passed.
+        script: the Python objects, or None if they are unknown, as for another version. They may differ by chance.
+        latest_script: the other objects with which a restart has last continued the folder, if any.
         tolerated: the parts that may differ: initial weights, or the objects of a sweep, which then repeats its runs.
     """
 
@@ -59,24 +62,31 @@ class Mark:
     inputs: Mapping[str, str] = field(default_factory=dict)
     script: Mapping[str, str] | None = None
     tolerated: Mapping[str, str] = field(default_factory=dict)
+    latest_script: Mapping[str, str] | None = None
 
     @classmethod
     def of(cls, study: Study, starts: Starts, arguments: str) -> Mark:
-        """Return the mark of a new call."""
+        """Return the mark of a new call. All ranks call this together, since each may have other records."""
         source = _hash_of_source(study.source) if study.is_sweep else ""
         settings: list[tuple[str, Any]] = [("name", study.name)]
-        inputs, script, tolerated = [], [], []
+        files, evidence, script, tolerated = [], [], [], []
         for run in (*study.tuning, *study.runs):
             settings += [("seeds or variants", [run.seed, run.data_seed, run.variant]), ("problem", run.weights)]
-            settings += [(name, section) for name, section in run.sections.items() if name not in KEPT_SECTIONS]
-            inputs += [*run.resume_fingerprints()["files"].items(), *run.modules.items(), ("app", run.app_code())]
+            sections = {name: section for name, section in run.sections.items() if name not in KEPT_SECTIONS}
+            files += [*run.resume_fingerprints()["files"].items(), *run.modules.items(), ("app", run.app_code())]
             if study.is_sweep:
-                tolerated += content_of(run.given).items()
-                tolerated += [("functions", run.named.nonce)] if run.named.nonce else []
-            else:
-                for name, part in run.contents():
-                    (tolerated if name == WEIGHTS else script).append((name, part.hash))
-        hashes = map(_hash_by_name, (settings, inputs, script, tolerated))
+                settings += sections.items()
+                tolerated += run.hashes_of_objects().items()
+                tolerated += [("functions", run.nonce)] if run.nonce else []
+                continue
+            settings += [(name, without_hashes(_as_text(section))) for name, section in sections.items()]
+            settings += plain_keys_in(run.given).items()
+            for name, part in run.contents():
+                (tolerated if name == WEIGHTS else script).append((name, part.hash))
+                evidence += [(name, part.hash)] if part.is_evidence else []
+        inputs = _hash_by_name(files) | of_all_ranks(_hash_by_name(evidence), connected())
+        objects = of_all_ranks(_hash_by_name(script), connected())
+        hashes = _hash_by_name(settings), inputs, objects, _hash_by_name(tolerated)
         return cls(starts, time.time_ns(), arguments, source, __version__, *hashes)
 
     def file_in(self, root: Path) -> Path:
@@ -127,6 +137,8 @@ def read_marks(files: Iterable[Path]) -> list[Marked]:
         with suppress(OSError, ValueError, TypeError):  # The file may be that of another user.
             stored = json.loads(file.read_text(encoding="utf-8"))
             known = {member.name: stored[member.name] for member in fields(Mark) if member.name in stored}
+            if known.get("version") != __version__:
+                known["script"] = None
             marks.append(Marked(file.parent, Mark(**known)))
     return sorted(marks, key=lambda marked: marked.mark.created)
 
@@ -147,6 +159,7 @@ def changes_of_runs(root: Path, study: Study) -> list[str]:
 
 def _changes_of_run(stored: Result, run: Scenario) -> list[str]:
     facts = stored.facts
+    run = replace(run, sections=with_stored_names(run.sections, stored.settings))
     now = from_json(to_json(run.resume_fingerprints()))
     # Only a run that has started knows these files. Those of other nodes may be on other hosts.
     node_files = {name: hashed for name, hashed in facts.get("node_files", {}).items() if (run.base / name).exists()}
@@ -154,6 +167,11 @@ def _changes_of_run(stored: Result, run: Scenario) -> list[str]:
     parts += [name for name, hashed in facts.get("files", {}).items() if now["files"].get(name) != hashed]
     if stored.settings.get("keep") != run.keep:
         parts.append("keep")
+    if facts.get("objects") and version_of(facts) != __version__:  # It may lack the code that the objects name.
+        now["files"] = facts["files"]
+        now["modules"] = {
+            name: hashed for name, hashed in now.get("modules", {}).items() if name in facts.get("modules", ())
+        } or None
     if parts or all(facts.get(name) == now.get(name) for name in (*now, "cluster", "modules")):
         return parts
     # An earlier version has recorded fewer defaults, which this one adds when it reads the stored scenario.
@@ -178,8 +196,12 @@ def _hash_by_name(items: Iterable[tuple[str, Any]]) -> dict[str, str]:
     """Return one hash for all values of each name."""
     hashes = defaultdict(hashlib.sha256)
     for name, value in items:
-        hashes[name].update(json.dumps(value, sort_keys=True, default=str).encode())
+        hashes[name].update(_as_text(value).encode())
     return {name: hashed.hexdigest() for name, hashed in hashes.items()}
+
+
+def _as_text(value: Any) -> str:
+    return json.dumps(value, sort_keys=True, default=str)
 
 
 def _without_objects(value: Any) -> Any:

@@ -3,6 +3,9 @@
 A call of `run` or `sweep` in a job marks its folder before it writes any results. After a restart, each call takes the
 oldest mark that an earlier start of its job has left for the same content, and renews it. Equal calls thus get their
 folders in their order, also if they are separate commands of a batch script.
+
+Evidence is what fedsim reads itself: settings, files, records and the graph. It must be equal. The hash of other Python
+objects may differ by chance, so it only keeps a call from a finished result, and from a folder that it has not named.
 """
 
 from __future__ import annotations
@@ -18,7 +21,6 @@ from fedsim.parallel.collectives import connected
 from fedsim.results.folder import MARKS, RunFolder
 from fedsim.results.ownership import adopt, refuse_unsafe_folder
 from fedsim.results.result import Result, StudyResult, load
-from fedsim.runtime.inputs import WITH_CODE, WITHOUT_CODE
 from fedsim.scenario.content import WEIGHTS
 from fedsim.study.earlier_versions import other_version
 from fedsim.study.folder import refuse_unwritable, usable_folder
@@ -40,12 +42,20 @@ _left: dict[tuple[Path, str, bool], list[Marked]] = {}
 
 
 class Earlier(NamedTuple):
-    """The folder for a repeated call, whether it has results, and whether these outrank the scenario's file."""
+    """The folder for a repeated call.
+
+    Attributes:
+        has_begun: whether it has results.
+        outranks_file: whether these outrank the scenario's file.
+        changed_objects: the objects whose hashes differ from those of its first start.
+        needs_equal_objects: whether it has ended, and only its runs can show that they had other objects.
+    """
 
     folder: Path
     has_begun: bool
     outranks_file: bool = False
-    fixed_inputs: tuple[str, ...] = WITHOUT_CODE  # see `Scenario`
+    changed_objects: tuple[str, ...] = ()
+    needs_equal_objects: bool = False
 
 
 def remove_own_markers(root: Path) -> None:
@@ -103,7 +113,11 @@ class Call:
         if self._is_requeued and not (self._folder or starts):
             raise InputError("this job was requeued, but has no --folder and no name. Add --folder, or set FEDSIM_JOB")
         has_sign = self._is_requeued or any(start != FIRST for start in starts.values())
-        return on_root(lambda: self._take_earlier(study)) if has_sign else None
+        if not has_sign:
+            return None
+        if study is not None:
+            self._new_mark(study)  # This needs all ranks.
+        return on_root(lambda: self._take_earlier(study))
 
     def mark(self, root: Path, study: Study) -> None:
         """Mark a folder in which this call starts. Only sweeps share their folder with other calls."""
@@ -112,9 +126,10 @@ class Call:
             if not study.is_sweep:
                 for file in root.glob(MARKS):
                     file.unlink(missing_ok=True)
-            if self._starts:
-                _write(root, self._new_mark(study))
+            if mark:
+                _write(root, mark)
 
+        mark = self._new_mark(study) if self._starts else None
         on_root(write)
 
     def _new_mark(self, study: Study) -> Mark:
@@ -155,31 +170,33 @@ class Call:
 
         changed = next((marked for marked in repeated if marked.has_begun), None)
         if changed and self._folder:
+            advice = "use `fedsim resume` to continue it as it was started"
+            if changed.has_ended:
+                advice = f"read its result with fedsim.load({str(changed.root)!r})"
             raise InputError(
                 f"{changed.root}: this folder was started with another scenario, which differs in"
-                f" {self._changes(changed, study)}. Choose another folder, or use `fedsim resume` to continue it as it"
-                " was started"
+                f" {self._changes(changed, study)}. Choose another folder, or {advice}"
             )
         if not self._folder and any(run.privacy for run in study.runs):
             private = [marked for marked in marks if marked.is_private]
             for marked in private:
                 # The arguments may have changed, too, as with a random seed.
                 if marked.mark.arguments == new.arguments or not marked.has_ended:
-                    _refuse_new_budget(marked.root, self._changes(marked, study))
+                    _refuse_new_budget(marked.root, self._changes(marked, study), self._advice(marked, study))
             if private:  # This is no error, since a script may skip the calls that it has finished.
                 root = private[0].root
                 say("warning", f"this job has spent a privacy budget in {root}. This call differs, and spends another")
         if not changed:
             return None
-        say(
-            "note", f"this call differs from {changed.root} in {self._changes(changed, study)}, so it gets a new folder"
-        )
+        note = f"this call differs from {changed.root} in {self._changes(changed, study)}, so it gets a new folder"
+        say("note", ". ".join(filter(None, (note, self._advice(changed, study)))))
         return Earlier(usable_folder(None, study.name), has_begun=False)
 
     def _take_same(self, marks: list[Marked], study: Study) -> Earlier | None:
         """Take the first folder with the same content. Equal weights go first, and then equal arguments."""
         new = self._new_mark(study)
-        same = [marked for marked in marks if self._may_be_same(marked.mark, new)]
+        same = [marked for marked in marks if self._has_same_evidence(marked.mark, new)]
+        same = [marked for marked in same if self._may_continue(marked, new)]
         same.sort(key=lambda marked: (marked.mark.tolerated != new.tolerated, marked.mark.arguments != new.arguments))
         for marked in same:
             root, mark = marked.root, marked.mark
@@ -206,11 +223,32 @@ class Call:
             return self._continue(marked, study)
         return None
 
-    def _may_be_same(self, mark: Mark, new: Mark) -> bool:
+    def _may_continue(self, marked: Marked, new: Mark) -> bool:
+        """Return whether the hashes of the objects allow this call to take a folder."""
+        mark = marked.mark
+        if (mark.script or {}) == new.script:
+            return True
+        if not self._folder or mark.script is None:
+            return bool(self._folder)
+        if not (marked.has_begun and marked.has_ended):
+            return True
+        # The result already says that it has mixed these objects with others.
+        return mark.latest_script == new.script and any("changed_inputs" in run.facts for run in load(marked.root).runs)
+
+    def _advice(self, marked: Marked, study: Study) -> str:
+        """Say how to take a folder if only its objects differ or are unknown. Otherwise, return an empty text."""
+        mark = marked.mark
+        is_open = not study.is_sweep and (mark.script is None or not marked.has_ended)
+        if (
+            is_open
+            and self._has_same_evidence(mark, self._new_mark(study))
+            and not self._changes_in_folder(marked.root, study)
+        ):
+            return f"To continue it with these objects, name its folder: folder={str(marked.root)!r}"
+        return ""
+
+    def _has_same_evidence(self, mark: Mark, new: Mark) -> bool:
         """Compare two marks without reading a folder."""
-        # Unknown objects only pass for the same if the call names their folder.
-        if (mark.script or {}) != new.script and not (mark.script is None and self._folder):
-            return False
         if mark.version == new.version:
             return (mark.source, mark.settings, mark.inputs) == (new.source, new.settings, new.inputs)
         # Another version has other defaults, so only the folder tells.
@@ -243,7 +281,7 @@ class Call:
         parts = parts or self._changes_in_folder(marked.root, study)
         if mark.script is None:
             return few(parts) or "the version of fedsim"
-        return few(parts or differing(mark.tolerated, new.tolerated)) or "the keys of its sweep"
+        return few([*dict.fromkeys(parts)] or differing(mark.tolerated, new.tolerated)) or "the keys of its sweep"
 
     def _changes_in_folder(self, root: Path, study: Study) -> list[str]:
         if self._trial is not None:
@@ -259,6 +297,10 @@ class Call:
         refuse_unsafe_folder(root, plays=not (study and study.is_sweep))
         refuse_unwritable(root)
         marked.is_taken = True
+        script = self._new_mark(study).script if study else None
+        changed = differing(mark.script, script) if mark.script and script else []
+        if changed:
+            mark = replace(mark, latest_script=script)
         if self._starts:
             _write(root, replace(mark, starts={**mark.starts, **self._starts}))
         say("note", _note_on_continuation(root, study))
@@ -270,8 +312,8 @@ class Call:
             unknown = [f"{name} ({few(part.unread)})" for name, part in contents if part.unread]
         if unknown:
             say("note", f"these parts cannot be compared, and count as unchanged: {few(dict.fromkeys(unknown))}")
-        fixed = (*WITHOUT_CODE, *WITH_CODE) if mark.script is None else WITHOUT_CODE
-        return Earlier(root, has_begun=True, outranks_file=study is None, fixed_inputs=fixed)
+        needs_equal_objects = mark.script is None and marked.has_ended
+        return Earlier(root, True, study is None, tuple(changed), needs_equal_objects)
 
 
 def _write(root: Path, mark: Mark) -> None:
@@ -279,10 +321,11 @@ def _write(root: Path, mark: Mark) -> None:
     _written.add(mark.file_in(root).resolve())
 
 
-def _refuse_new_budget(root: Path, changes: str) -> None:
+def _refuse_new_budget(root: Path, changes: str, advice: str = "") -> None:
+    advice = advice or "Undo the change, and seed all random objects. For a further budget, name another folder"
     raise InputError(
         f"{root}: this job has started a private run that differs in {changes}, and new runs would use the privacy"
-        " budget again. Undo the change, and seed all random objects. For a further budget, name another folder"
+        f" budget again. {advice}"
     )
 
 

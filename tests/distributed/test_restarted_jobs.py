@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -196,3 +197,50 @@ def test_a_live_run_says_that_it_is_not_resumed_exactly():
     )
     assert "A live run cannot be resumed exactly" in torchrun(1, "job.py")
     assert [fedsim.load(path).status for path in Path("runs").iterdir()] == ["finished"]
+
+
+OWN_RECORDS = """
+import sys, torch, fedsim
+from mpi4py import MPI
+
+rank, change = MPI.COMM_WORLD.rank, sys.argv[1]
+torch.manual_seed(0)
+own = torch.randn(20, 4, generator=torch.Generator().manual_seed(rank))
+own[0] += change == "record" and rank == 1
+weight = 1.0 + (change == "loss" and rank == 1)
+clients = [(own if node == rank else torch.zeros(20, 4), torch.arange(20) % 2) for node in range(2)]
+
+def loss(outputs, labels):
+    return weight * torch.nn.functional.cross_entropy(outputs, labels, reduction="none")
+
+def kill(run, now, horizon, row):
+    if change == "none" and now == 6:
+        import os
+        os.kill(os.getpid(), 9)
+
+fedsim.run(
+    topology={"kind": "server", "n": 2}, problem=fedsim.Network(torch.nn.Linear(4, 2), clients=clients, loss=loss),
+    algorithm={"kind": "dp_gd", "eta": 0.1, "clip_grad": 1.0}, privacy={"epsilon": 3, "delta": 1e-5, "trust": "local"},
+    schedule={"horizon": 30}, record={"every": 1}, checkpoint={"every": 4}, folder="out", progress=kill,
+    requeued=sys.argv[2] == "requeued",
+)
+"""
+
+
+@needs_mpi
+@pytest.mark.parametrize("job", ["named", "requeued"])
+def test_the_records_and_objects_of_every_rank_count(tmp_path, job):
+    """Another record on rank 1 is an error. For another loss there, both ranks take a new seed."""
+    (tmp_path / "job.py").write_text(OWN_RECORDS)
+    environment = os.environ | ({"FEDSIM_JOB": "pod"} if job == "named" else {})
+    _, record, loss = (
+        subprocess.run(
+            command("mpi", 2, "job.py", change, job), cwd=tmp_path, env=environment, capture_output=True, text=True
+        )
+        for change in ("none", "record", "loss")
+    )
+    assert re.search(r"differs in problem\.clients|other objects \(data\)", record.stderr), record.stderr
+    assert loss.returncode == 0, loss.stderr
+    facts = fedsim.load(tmp_path / "out").facts
+    assert (facts["changed_inputs"], facts["change_of_inputs"]["lost_rounds"]) == (["problem.loss"], 2)
+    assert (facts["privacy"]["releases"], fedsim.load(tmp_path / "out").last("round")) == (30, 28)

@@ -1,6 +1,7 @@
 """Reproducible noise depends on the settings and on the content of the data, but not on the place of a file."""
 
 import copy
+import shutil
 from dataclasses import InitVar, dataclass
 
 import networkx as nx
@@ -309,8 +310,8 @@ def test_a_resumed_run_keeps_its_noise_and_its_samples_if_an_object_has_changed(
         fedsim.run(**scenario, problem=problem, folder=tmp_path / "run", progress=interrupt)
     assert problem.calls > 0
     if has_noise:
-        with pytest.raises(fedsim.InputError, match=r"repeat its noise with other inputs \(problem\)"):
-            fedsim.resume(tmp_path / "run", problem=Counting(2.0))
+        other = fedsim.resume(shutil.copytree(tmp_path / "run", tmp_path / "other"), problem=Counting(2.0))
+        assert any("new noise" in note for note in other.facts["notes"])
     resumed = fedsim.resume(tmp_path / "run", problem=problem)
     assert resumed.digest == whole.digest
     assert resumed.facts.get("assumed_equal") == (["problem"] if has_noise else None)

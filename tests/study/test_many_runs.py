@@ -2,18 +2,17 @@
 
 import gc
 import weakref
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 import pytest
 import torch
 
 import fedsim
-from fedsim.components import parse
+from fedsim.components import parse, user_code
 from fedsim.results.models import _trained_modules
 from fedsim.scenario.load import load_study
-from fedsim.study.execution.packed_runs import packed, unpacked
-from fedsim.study.execution.pending import write_pending_run
+from fedsim.study.execution.pending import read_run_of_study, write_pending_run
 
 RING = {"topology": {"kind": "ring", "n": 4}, "schedule": {"horizon": 2}}
 METHOD = """
@@ -93,23 +92,13 @@ def waiting(tmp_path):
     return run, tmp_path / "run"
 
 
-def test_a_worker_gets_a_checked_scenario_whose_file_runs_anew(waiting, monkeypatch):
-    """Nothing is validated, the class is the one that the scenario names, and no state of its module carries over."""
+def test_the_file_of_a_method_runs_anew_for_each_run_of_a_worker(waiting):
+    """No state of its module carries over, although look-ups of its class share one execution."""
     run, folder = waiting
-    text = packed(run)
-    monkeypatch.setattr("fedsim.components.factory.adapter", None)
-    copies = [unpacked(text, folder) for _ in range(2)]
+    with user_code.pinning():
+        copies = [read_run_of_study(folder) for _ in range(2)]
     assert [copy.key() for copy in copies] == [run.key()] * 2
     assert [copy.make_algorithm().count() for copy in copies] == [1, 1]
-
-
-def test_a_worker_reads_the_folder_if_data_have_changed_or_objects_are_custom(waiting):
-    """The folder's check then names the file."""
-    run, folder = waiting
-    assert packed(replace(run, cell={"key": np.sum})) != ""
-    assert packed(replace(run, cell={"key": test_a_finished_network_leaves_no_weights})) == ""
-    (run.base / "t.csv").write_text("a,y\n1,2\n")
-    assert unpacked(packed(run), folder) is None
 
 
 def test_a_pattern_takes_the_quick_parser_and_an_alias_does_not(tmp_path, monkeypatch):

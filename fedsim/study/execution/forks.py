@@ -22,6 +22,7 @@ from typing import IO, ClassVar, Self
 
 import torch
 
+from fedsim.components import open_files
 from fedsim.system import processes
 
 POLL_SECONDS = 0.005
@@ -58,6 +59,7 @@ class Fork:
         self.returncode: int | None = None
         self._wait_lock = threading.Lock()
         self._register_parent_ends()
+        open_files.flush()  # Otherwise, the copy would write the same buffers again.
         # Since version 3.12, Python warns of any other thread. `may_fork` has excluded those that the copy would need.
         with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
             self.pid = os.fork()
