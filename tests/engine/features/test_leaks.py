@@ -1,5 +1,6 @@
 """A custom private method gets a note if it visibly reveals more than its epsilon says, and none if it is right."""
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -126,5 +127,5 @@ def test_the_note_on_a_leak_survives_a_resume(tmp_path):
     with pytest.raises(KeyboardInterrupt):
         fedsim.run(SCENARIO, algorithm=algorithm, checkpoint={"every": 2}, record={"every": 1}, folder=tmp_path)
     notes = fedsim.resume(tmp_path, algorithm=algorithm).facts["notes"]
-    (note,) = [note for note in notes if "could not compare these: algorithm" not in note]  # It has emptied its list.
+    (note,) = [note for note in notes if not re.search("could not compare|changed objects", note)]  # Its list is empty.
     assert WITHOUT_NOISE in note
