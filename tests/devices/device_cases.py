@@ -5,6 +5,7 @@ same name.
 """
 
 from golden.cases import CASES as GOLDEN
+from golden.cases import PROGRAMS
 from search.scenarios import SITES
 from torch import nn
 
@@ -22,7 +23,7 @@ def of_golden_cases():
     """Yield the golden case of every registered method, with a network on unequal nodes as its problem."""
     for name, golden in GOLDEN.items():
         golden = golden[0] if isinstance(golden, list) else golden
-        if golden["algorithm"]["kind"] not in {*WITHOUT_NETWORKS, "moe_training"}:
+        if golden["algorithm"]["kind"] not in {*WITHOUT_NETWORKS, "moe_training"} and str(PROGRAMS) not in repr(golden):
             problem = golden["problem"]
             kept = problem if problem["kind"] == "module" else MLP
             problem = {**kept, "data": DATA, "dtype": "float64", "partition": UNEQUAL}
@@ -46,6 +47,7 @@ CASES = {
         )
         for method, topology, local in (("OnGraph", RING, ["3"]), ("Sampled", SERVER, []))
     },
+    "term-of-each-node": case({"kind": "extra", "eta": 0.05}, RING, MLP | {"composite": {"kind": f"{PROGRAMS}:Balls"}}),
     "files-of-nodes": case(
         device_cases.FEDAVG | {"participants": 2},
         SERVER,

@@ -38,6 +38,6 @@ class Balls(Term):
         return x.new_zeros(len(x))
 
     def prox(self, v, step, nodes):
-        centres = torch.from_numpy(nodes % 3 - 1.0)[:, None] / 20
+        centres = torch.from_numpy(nodes % 3 - 1.0).to(v)[:, None] / 20
         offset = v - centres
         return centres + offset * (0.3 / offset.square().sum(dim=1, keepdim=True).sqrt()).clamp(max=1)
