@@ -1,12 +1,14 @@
 # yaml-language-server: $schema=../../fedsim/schema.json
 # `router-granite` describes the logits. Its five batches repeat, and a batch is routed before it changes the biases.
-# They do not depend on the seed, so `sign` and `prop` are tuned on the very batches that are reported.
+# The rates are selected in round 100, on the first batch, and the table shows that round. Rounds 101 to 104 route the
+# four held-out batches, which the selection does not score. The biases have seen all five.
 name: router-quantile
 claim: >-
-  Without tuning, `quantile` balances about as well as `sign` and `prop` with the best of ten rates. On Granite's
-  recorded batches, it ends at a MaxVio of 0.23 with a server and 0.25 on a ring, and the tuned rules at 0.23 to 0.24.
-  Under drift, it has 0.10 on both, with no clear difference from them, whose best rates are then 4 to 32 times as
-  large. It sends 21 times the bytes of `sign` with a server, and 11 times on a ring. (One minute.)
+  Without tuning, `quantile` comes close to `sign` and `prop` with the best of ten rates. On Granite's four held-out
+  batches (the mean of rounds 101 to 104), its MaxVio is 0.23 with a server and 0.24 on a ring. Tuned `sign` has 0.26
+  and 0.20, and tuned `prop` is better, with 0.17 and 0.18. Under drift, `quantile` has 0.11 on both, and they have 0.12
+  to 0.15, with rates that are 4 to 32 times as large. It sends 21 times the bytes of `sign` with a server, and 11 times
+  on a ring. (One minute.)
 topology: {kind: server, n: 8}
 problem: {kind: router_scores}
 report:
@@ -14,10 +16,10 @@ report:
     Granite: {kind: router_scores, file: granite-logits.npz, file_holds: logits, score_func: softmax, moe_top_k: 8}
     drift: {kind: router_scores, workload: drift, period: 400, fresh: true, tokens: 4096, moe_num_experts: 16, shard: favourite}
 algorithm: {kind: router_replay, oracle: none}
-schedule: {horizon: 100}
-record: {every: 5, metrics: [maxvio]}
+schedule: {horizon: 104}
+record: {every: 1, metrics: [maxvio]}
 seeds: 5
-select: {metric: maxvio, seeds: 3, unequal: quantile has no step size}
+select: {metric: maxvio, at: {round: 100}, seeds: 3, unequal: quantile has no step size}
 variants:
   quantile: {algorithm.bias_rule: quantile}
   sign: &tuned {sweep.algorithm.bias_update_rate: {log: [5e-4, 0.256, 10]}}
@@ -25,4 +27,4 @@ variants:
   quantile, ring: {<<: &ring {topology: {kind: ring, n: 8}, algorithm.bias_sync: gossip}, algorithm.bias_rule: quantile}
   sign, ring: {<<: [*ring, *tuned]}
   prop, ring: {<<: [*ring, *tuned], algorithm.bias_rule: prop}
-short: {schedule.horizon: 1, seeds: 1, select.seeds: 1}
+short: {schedule.horizon: 1, seeds: 1, select.seeds: 1, select.at: end}

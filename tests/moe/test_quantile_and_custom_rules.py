@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+import yaml
 from support.runs import interrupted_run
 from torch.utils.checkpoint import checkpoint
 
@@ -235,11 +236,15 @@ def test_a_method_object_takes_a_custom_rule(rule):
     [
         {"kind": "router_replay", "bias_rule": {"kind": "rules.py:smooth"}},
         {"kind": "router_replay", "bias_rule": {"kind": smooth}},
+        {"kind": "router_replay", "bias_rule": "rules.py:smooth"},
+        {"kind": "router_replay", "bias_rule": smooth},
         RouterReplay(bias_rule={"kind": smooth, "decay": 0.1}),
+        RouterReplay(bias_rule="rules.py:smooth"),
+        RouterReplay(bias_rule=smooth),
     ],
 )
 def test_the_keys_of_a_custom_rule_can_be_swept(algorithm):
-    """In a section or in a method object, each cell equals `tanh` with that momentum."""
+    """With or without a section, and in a method object, each cell equals `tanh` with that momentum."""
     study = fedsim.run(**scenario() | {"algorithm": algorithm, "sweep": {"algorithm.bias_rule.decay": [0.3, 0.6]}})
     for cell, momentum in zip(study.runs, (0.3, 0.6), strict=True):
         assert np.array_equal(last(cell), last(run(bias_rule="tanh", momentum=momentum)))
@@ -310,3 +315,18 @@ def test_no_assignment_is_solved_for_a_constant(experts, mode, monkeypatch):
     monkeypatch.setattr(oracle, "exact_assignment", lambda *_, **__: pytest.fail("an assignment was solved"))
     with warnings.catch_warnings(action="ignore"):
         fedsim.run(**keys)
+
+
+@pytest.mark.slow
+def test_the_shipped_comparison_states_the_values_of_the_held_out_batches():
+    """They follow the round that selects the rates, and on them, tuned `prop` is better than `quantile`."""
+    file = Path(__file__).parents[2] / "scenarios" / "paper" / "router-quantile.yaml"
+    shipped = yaml.safe_load(file.read_text())
+    problem = shipped["report"]["problem"]["Granite"] | {"file": str(file.with_name("granite-logits.npz"))}
+    for rule, stated in ({"bias_rule": "quantile"}, "0.23"), ({"bias_rule": "prop", "bias_update_rate": 0.002}, "0.17"):
+        sections = {name: shipped[name] for name in ("topology", "schedule", "record")}
+        metrics = fedsim.run(**sections, problem=problem, algorithm=shipped["algorithm"] | rule).metrics
+        held_out = metrics["maxvio"][metrics["round"] > shipped["select"]["at"]["round"]]
+        assert len(held_out) == 4
+        assert f"{held_out.mean():.2f}" == stated
+        assert stated in shipped["claim"]
