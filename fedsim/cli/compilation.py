@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from fedsim.cli.job import is_rank_zero
+from fedsim.system.compilation import WAITING
 
 MESSAGE = "Compiling numerical code can take a minute. Later runs reuse it, except for a custom loss."
 SECONDS_BEFORE_MESSAGE = 0.5  # seconds of compilation after which the message is shown
@@ -46,7 +47,9 @@ def compilation_explained(tell: Callable[[str], None] | None) -> Iterator[None]:
             if not self.nesting_depth:
                 self.finished_seconds += time.perf_counter() - self.outermost_start_time
 
-    with event.install_listener("numba:compile", CompilationTimer()):
+    timer = CompilationTimer()
+    # Only rank 0 shows the message, but another rank may do all the compiling.
+    with event.install_listener("numba:compile", timer), event.install_listener(WAITING, timer):
         yield
 
 

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+WAITING = "fedsim:waiting"  # the event in numba's registry while another process compiles a kernel for this one
+
 
 class Compilation:
     """Measures the time in which this process compiles kernels.
