@@ -1,4 +1,4 @@
-"""Completes the files that the user's modules keep open, as in `LOG = open("steps.log", "a")`.
+"""Completes the files that the user's modules keep open, as in `LOG = open("steps.log", "a", encoding="utf-8")`.
 
 Python does this when it exits. But a forked worker never gets there, and a file runs as a new module for each run. The
 old modules are left to the garbage collector, which may close a descriptor before the buffer in front of it.
