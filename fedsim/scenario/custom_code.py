@@ -76,11 +76,16 @@ def _parts(given: Any, key: str = "") -> Iterator[tuple[str, Any]]:
         yield from _parts(part, key if name == "kind" else f"{key}.{name}".lstrip("."))
 
 
+def without_records(value: Any) -> Any:
+    """Return the settings of a network, and any other object as it is."""
+    networks = sys.modules.get("fedsim.problems.network")
+    return value._settings() if networks and isinstance(value, networks.Network) else value
+
+
 def _keys_of_object(value: Any, key: str) -> Mapping[str, Any]:
     """Return the keys that fedsim reads from a network, a method or one of its own components."""
-    networks = sys.modules.get("fedsim.problems.network")
-    if networks and isinstance(value, networks.Network):
-        return value._settings()
+    if (settings := without_records(value)) is not value:
+        return settings
     if is_dataclass(value) and not isinstance(value, type) and (is_of_fedsim(type(value)) or key == "algorithm"):
         return {member.name: getattr(value, member.name, None) for member in fields(value) if member.init}
     return {}

@@ -15,7 +15,7 @@ from fedsim import __version__
 from fedsim.errors import RunError
 from fedsim.files import sha256_of
 from fedsim.parallel.collectives import compute_on_root, connected, set_timeout
-from fedsim.runtime.description import description
+from fedsim.scenario.description import description
 
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 import torch
 
-from fedsim.runtime.description import description
 from fedsim.scenario.content import content
+from fedsim.scenario.description import description
 from fedsim.scenario.fingerprint import fingerprint
 
 HASHES = [fingerprint, content, description]

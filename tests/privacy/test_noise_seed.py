@@ -18,7 +18,7 @@ from fedsim.data.records import Data
 from fedsim.problems.analytic.least_squares import LeastSquares
 from fedsim.results.folder import RunFolder
 from fedsim.runtime import noise_seed
-from fedsim.runtime.description import description
+from fedsim.scenario.description import description
 
 TABLE = "a,y\n1.5,0\n2.5,1\n0.5,0\n4,1\n"
 SOURCE = "from fedsim.data.known import Iris\n\n\nclass Own(Iris):\n    pass\n"

@@ -1,6 +1,6 @@
 """Describes a script's objects by a hash that is the same whenever and wherever the script runs.
 
-Unlike `scenario/fingerprint.py`, this leaves out what may differ between two executions: the places of files, the
+Unlike `fingerprint.py`, this leaves out what may differ between two executions: the places of files, the
 values of a model's parameters, and the state of loggers and other objects of libraries.
 """
 
@@ -53,12 +53,29 @@ class _Node(NamedTuple):
     is_ordered: bool
 
 
-def description(value: Any, base: Path = Path()) -> str:
+class _Reading(NamedTuple):
+    """An object with the hash of its literals and with its other parts, as they were at one moment."""
+
+    whole: Any
+    literals: str
+    parts: list[Any]
+
+
+Snapshot = Mapping[int, _Reading]  # by the id of the object
+
+
+def description(value: Any, base: Path = Path(), earlier: Snapshot | None = None) -> str:
     """Return a hash of a value and of all that it contains. A shared object and its copy count alike.
 
-    The name of a file is relative to the working directory, or else to the folder `base`.
+    The name of a file is relative to the working directory, or else to the folder `base`. An object that the
+    `earlier` snapshot has counts as it was then.
     """
-    nodes = _graph(value, base)
+    readings = snapshot(value, base, earlier)
+    places = {key: place for place, key in enumerate(readings)}
+    nodes = [
+        _Node(each.literals, [places[id(part)] for part in each.parts], _is_ordered(each.whole))
+        for each in readings.values()
+    ]
     hashes = [node.literals for node in nodes]
     # Objects may refer to each other in cycles. So each takes in the hashes of its parts, until that tells no further
     # objects apart (colour refinement).
@@ -81,26 +98,35 @@ def _hash(texts: list[str]) -> str:
     return hashlib.sha256(repr(texts).encode()).hexdigest()
 
 
-def _graph(value: Any, base: Path) -> list[_Node]:
-    """Read each object in a value once. The first node stands for the value."""
+def snapshot(value: Any, base: Path, earlier: Snapshot | None = None) -> Snapshot:
+    """Read each object in a value once, unless the `earlier` snapshot has it. The first entry stands for the value."""
     objects: list[Any] = [(value,)]
-    places_by_id: dict[int, int] = {}
-    nodes = []
+    readings = {}
     for whole in objects:  # The list grows during the loop.
-        try:
-            parts = list(_parts(whole))
-            texts = [_literal(part, base) for part in parts]
-        except Exception:  # An object that cannot be read, such as a closed file, must not end the run.
-            parts, texts = [None], [type(whole).__name__]
-        inner = [part for part, text in zip(parts, texts, strict=True) if not text]
-        for part in inner:
-            if id(part) not in places_by_id:
-                places_by_id[id(part)] = len(objects)
-                objects.append(part)
-        is_ordered = not issubclass(type(whole), set | frozenset | Mapping)
-        literals = _hash(texts if is_ordered else sorted(texts))
-        nodes.append(_Node(literals, [places_by_id[id(part)] for part in inner], is_ordered))
-    return nodes
+        if id(whole) not in readings:
+            readings[id(whole)] = reading = (earlier or {}).get(id(whole)) or _read(whole, base)
+            objects += reading.parts
+    return readings
+
+
+def of_functions(whole: Snapshot) -> Snapshot:
+    """Return the part of a snapshot with its functions and all that they read."""
+    functions = [each.whole for each in whole.values() if type(each.whole) is FunctionType]
+    return snapshot(functions, Path(), whole)
+
+
+def _read(whole: Any, base: Path) -> _Reading:
+    try:
+        parts = list(_parts(whole))
+        texts = [_literal(part, base) for part in parts]
+    except Exception:  # An object that cannot be read, such as a closed file, must not end the run.
+        parts, texts = [None], [type(whole).__name__]
+    literals = _hash(texts if _is_ordered(whole) else sorted(texts))
+    return _Reading(whole, literals, [part for part, text in zip(parts, texts, strict=True) if not text])
+
+
+def _is_ordered(whole: Any) -> bool:
+    return not issubclass(type(whole), set | frozenset | Mapping)
 
 
 def _literal(value: Any, base: Path) -> str:
