@@ -16,6 +16,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+import torch
 from support.custom_code import FORMS, KINDS, Project, write_common_files
 
 import fedsim
@@ -208,6 +209,28 @@ def test_a_value_that_the_script_sets_in_a_module_gets_a_note_on_an_executor(wor
     sections["record"]["scores"]["mine"] = module.scaled
     (run,) = fedsim.sweep(sections, sweep=ONE_CELL, folder=tmp_path, executor=pool).runs
     assert any("scaled reads other values on the worker" in note for note in run.facts["notes"])
+
+
+@pytest.mark.slow
+def test_a_counter_in_a_module_gets_no_note_on_an_executor(workplace, tmp_path, monkeypatch):
+    """The script's checks have called the step, and so have the worker's earlier runs."""
+    folder, pool = workplace
+    monkeypatch.chdir(folder)
+    (folder / "counting.py").write_text("n = [0]\ndef step(model, b):\n n[0] += 1\n return model(b[0]).square().mean()")
+    for invalidate in (importlib.invalidate_caches, pool.submit(importlib.invalidate_caches).result):
+        invalidate()
+    module = importlib.import_module("counting")
+    for name in "ab":
+        module.n[0] = 0
+        (run,) = fedsim.sweep(
+            topology={"kind": "server", "n": 2},
+            problem=fedsim.Network(torch.nn.Linear(1, 1), (torch.ones(4, 1), torch.ones(4, 1)), step=module.step),
+            algorithm={"kind": "fedavg", "lr": 0.1},
+            sweep={"schedule.horizon": [2]},
+            folder=tmp_path / name,
+            executor=pool,
+        ).runs
+        assert not any("other values" in note for note in run.facts["notes"])
 
 
 def test_ci_has_every_kind_form_and_event():
