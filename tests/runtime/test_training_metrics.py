@@ -131,8 +131,8 @@ def network(split=0, activation=nn.Tanh, test_factor=1, **keys):
         ({}, {"test_factor": 2}, ["data"]),
         ({"step": step}, {}, None),
         ({"step": step}, {"split": 1}, ["data"]),
-        ({}, {"activation": nn.ReLU}, ["model"]),
-        ({"loss": nn.CrossEntropyLoss()}, {"loss": nn.CrossEntropyLoss(label_smoothing=0.1)}, ["functions"]),
+        ({}, {"activation": nn.ReLU}, ["problem.model"]),
+        ({"loss": nn.CrossEntropyLoss()}, {"loss": nn.CrossEntropyLoss(label_smoothing=0.1)}, ["problem.loss"]),
     ],
 )
 def test_a_resumed_run_names_its_changed_objects(common, change, parts, tmp_path):
