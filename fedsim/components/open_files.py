@@ -1,7 +1,7 @@
-"""Completes the files that the user's modules keep open, as in `LOG = open("steps.log", "a", encoding="utf-8")`.
+"""Completes the files that the user's modules and problems keep open, such as a log in a global variable.
 
-Python does this when it exits. But a forked worker never gets there, and a file runs as a new module for each run. The
-old modules are left to the garbage collector, which may close a descriptor before the buffer in front of it.
+Python does this when it exits. But a forked worker never gets there, and each run has new modules and objects. The old
+ones are left to the garbage collector, which may close a descriptor before the buffer in front of it.
 """
 
 from __future__ import annotations
@@ -11,67 +11,89 @@ import io
 import os
 import sys
 import weakref
+from collections.abc import Iterator
 from contextlib import suppress
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
-_watched: weakref.WeakSet[_Variables] = weakref.WeakSet()
+_DEPTH = 5  # The file of a `csv.DictWriter` is at most this many references away from its owner.
+_MOST_ENTRIES = 100  # A longer container has data.
+
+_watched: set[_Watch] = set()
 has_custom_code_run = False
 
 
-class _Variables:
-    """The variables of one execution of a module. It is one of them, so it lives as long as any of its functions."""
-
-    def __init__(self, module: ModuleType) -> None:
-        self.values = vars(module)
-        self.process = os.getpid()
-        self.files: list[Any] = []
-        # The finaliser holds the files until it has flushed them, so that they are never part of a dead cycle.
-        weakref.finalize(self, _flush, self.files)
+class _Namespace:
+    """Has the variables of a module. It is one of them, so unlike the module, it lives as long as its functions."""
 
     def __reduce__(self) -> Any:
         return tuple, ()  # A copy of the module in another process has other files.
 
+
+class _Watch:
+    """Holds the files of an owner until that is gone, so that they are never part of a dead cycle."""
+
+    def __init__(self, owner: Any) -> None:
+        self.owner = weakref.ref(owner, self._end)
+        self.process = os.getpid()
+        self.files: list[Any] = []
+
     def flush(self) -> None:
-        values = [*self.values.values()]
-        values += [member for value in values if issubclass(type(value), type) for member in vars(value).values()]
-        self.files[:] = [value for value in values if issubclass(type(value), io.IOBase)]
-        _flush(self.files)
+        if (owner := self.owner()) is not None:
+            self.files = [*_files_of(owner)]
+        for file in self.files:
+            with suppress(OSError, ValueError):  # It may be closed.
+                if file.writable():  # To flush a pipe that another thread reads would block.
+                    file.flush()
+
+    def _end(self, _reference: Any) -> None:
+        _watched.discard(self)
+        self.flush()
+        self.files = []
 
 
-def watch(module: ModuleType) -> None:
-    """Remember a module of the user that has just run, with the files that it has opened."""
+def _files_of(owner: object) -> Iterator[Any]:
+    """Yield the files in the attributes of an object and of the classes among them. A wrapper precedes its file."""
+    values = [value for name, value in [*vars(owner).items()] if not name.startswith("__")]
+    values += [member for value in values if issubclass(type(value), type) for member in vars(value).values()]
+    for _ in range(_DEPTH):
+        yield from (value for value in reversed(values) if issubclass(type(value), io.IOBase))
+        holders = {id(value): value for value in values if _may_hold_file(value)}
+        values = gc.get_referents(*holders.values())
+
+
+def _may_hold_file(value: Any) -> bool:
+    if issubclass(type(value), list | tuple | dict | set):
+        return type(value) in (list, tuple, dict) and len(value) <= _MOST_ENTRIES
+    return not issubclass(type(value), io.IOBase | ModuleType | FunctionType | type)
+
+
+def watch(owner: object) -> None:
+    """Remember a module that has just run, or an object that custom code has returned, with its open files."""
     global has_custom_code_run
     has_custom_code_run = True
-    vars(module)["__fedsim_variables__"] = variables = _Variables(module)
-    _watched.add(variables)
-    variables.flush()
+    if isinstance(owner, ModuleType):
+        variables = vars(owner)
+        variables["__fedsim_namespace__"] = owner = _Namespace()
+        owner.__dict__ = variables
+    new = _Watch(owner)
+    _watched.add(new)
+    new.flush()
 
 
 def flush() -> None:
-    """Write out the files in the variables and classes of the user's modules."""
-    for variables in list(_watched):
-        variables.flush()
+    """Write out the files of all watched modules and objects."""
+    for each in list(_watched):
+        each.flush()
 
 
 def close() -> None:
-    """Close the files of the modules that this process has run. A command or a worker does this as its last step."""
+    """Close the files that this process has opened, as a compressed one needs. It is the last step of a process."""
     flush()
-    own = [variables for variables in _watched if variables.process == os.getpid()]
-    files = [file for variables in own for file in reversed(variables.files)]
-    for name in [variables.values["__name__"] for variables in own]:
-        sys.modules.pop(name, None)
-    del own
-    if has_custom_code_run:
-        gc.collect()  # This finishes the objects that have further files.
     streams = sys.stdin, sys.stdout, sys.stderr, sys.__stdin__, sys.__stdout__, sys.__stderr__
-    for file in files:
+    own = [each for each in list(_watched) if each.process == os.getpid()]
+    for file in [file for each in own for file in each.files]:
         if not any(file is stream or file is getattr(stream, "buffer", None) for stream in streams):
             with suppress(OSError, ValueError):
-                file.close()
-
-
-def _flush(files: list[Any]) -> None:
-    for file in files:
-        with suppress(OSError, ValueError):  # It may be closed.
-            file.flush()
+                if file.writable():
+                    file.close()

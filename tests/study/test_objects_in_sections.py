@@ -32,6 +32,8 @@ import shared_log
 with open("executions", "a") as executions:
     executions.write("x")
 LOG = open("variable.log", "a")
+ROWS = csv.DictWriter(open("unnamed.log", "a"), ["k"])
+OTHERS = {"log": open("entry.log", "a")}
 ZIPPED = gzip.open(f"{os.getpid()}-{os.urandom(4).hex()}.gz", "wt")
 
 @dataclass(frozen=True)
@@ -40,8 +42,9 @@ class Mine(Extra):
 
     async def round(self, s, k, f, rng):
         with open("direct.log", "a") as direct:
-            for file in (direct, LOG, self.log, shared_log.LOG, ZIPPED):
+            for file in (direct, LOG, self.log, shared_log.LOG, ZIPPED, OTHERS["log"]):
                 print(k, file=file)
+        ROWS.writerow({"k": k})
         return await super().round(s, k, f, rng)
 """
 
@@ -120,7 +123,7 @@ def test_open_files_are_complete_after_a_command(study):
 
     expected = sorted(Path("direct.log").read_text().split())
     assert len(expected) >= 4
-    for name in ("variable", "class"):
+    for name in ("variable", "class", "unnamed", "entry"):
         assert sorted(Path(f"{name}.log").read_text().split()) == expected
     assert sorted(set(Path("imported.log").read_text().split())) == [*sorted(set(expected)), "header"]
     assert sorted(Path("imported.log").read_text().replace("header", "").split()) == expected
@@ -130,3 +133,32 @@ def test_open_files_are_complete_after_a_command(study):
     )
     if study:
         assert len(Path("executions").read_text()) <= 3 * (len(fedsim.load("out").cells) + 2)
+
+
+LOGGING_PROBLEM = """
+import fedsim
+
+class Value:
+    def __init__(self):
+        self.log = open("attribute.log", "a")
+
+    def __call__(self, node, x):
+        with open("direct.log", "a") as direct:
+            for file in (direct, self.log):
+                print(node, file=file)
+        return (x - node).square().sum()
+
+def problem():
+    return fedsim.Formula(Value(), 4, {"x": 2})
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("study", [{}, {"sweep": {"algorithm.eta": [0.1, 0.2, 0.3]}}])
+def test_the_open_file_of_a_custom_problem_is_complete_after_a_command(study):
+    """A worker keeps this problem for its next runs."""
+    Path("mine.py").write_text(LOGGING_PROBLEM)
+    Path("s.yaml").write_text(json.dumps(PLAIN | {"problem": {"kind": "mine.py:problem"}} | study))
+    line = [sys.executable, "-m", "fedsim", "run", "s.yaml", "--no-plot"]
+    subprocess.run(line, env=os.environ | {"FEDSIM_CORES": "2"}, check=True, capture_output=True)
+    assert len(Path("attribute.log").read_text()) == len(Path("direct.log").read_text()) > 0
