@@ -40,4 +40,5 @@ class Balls(Term):
     def prox(self, v, step, nodes):
         centres = torch.from_numpy(nodes % 3 - 1.0).to(v)[:, None] / 20
         offset = v - centres
-        return centres + offset * (0.3 / offset.square().sum(dim=1, keepdim=True).sqrt()).clamp(max=1)
+        # A point inside stays exactly where it is, so that its violation is 0 on every processor.
+        return v - offset * (1 - 0.3 / offset.square().sum(dim=1, keepdim=True).sqrt()).clamp(min=0)
