@@ -276,7 +276,10 @@ class Subclass(DPGossip):
         ({"topology": {"kind": "ring", "n": 1001}}, "supports 1,000 nodes"),
         ({"topology": nx.cycle_graph(6, nx.DiGraph)}, "pairwise needs an undirected graph"),
         ({"adversary": {"kind": "sign_flip", "nodes": [1]}}, "does not support an adversary"),
-        ({"problem": NETWORK | {"local": ["2"]}}, "problem.local: diff2_gossip always sends whole models"),
+        (
+            {"problem": NETWORK | {"local": ["2"]}},
+            "problem.local: diff2_gossip always sends whole models. Remove the key$",
+        ),
         ({"problem": {"kind": "logistic", "data": {"kind": "breast_cancer"}, "weights": [0, *[1] * 5]}}, "weight 0"),
     ],
 )

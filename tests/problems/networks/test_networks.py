@@ -168,6 +168,27 @@ def test_local_layers_stay_with_their_node(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::fedsim.FedsimWarning")
+@pytest.mark.parametrize(
+    ("topology", "expected"),
+    [
+        (GRAPH, ["fedavg", "scaffold", "decentralized_sgd", "gradient_tracking", "sgp"]),
+        ({"kind": "server", "n": N}, ["fedavg", "scaffold"]),
+        (nx.DiGraph([*GRAPH.edges, (3, 0)]), ["fedavg", "scaffold", "sgp"]),
+    ],
+)
+def test_the_refusal_of_local_layers_only_recommends_methods_that_run(topology, expected, tmp_path):
+    """A server has no neighbours, and this directed graph has no matrix that preserves the mean."""
+    problem = fedsim.Network(network(), TRAIN, local=["1.2", "BatchNorm2d"])
+    sections = {"topology": topology, "problem": problem, "schedule": {"horizon": 1}}
+    with pytest.raises(InputError, match="always sends whole models") as refusal:
+        fedsim.run(algorithm={"kind": "ef21", "eta": 0.1}, folder=tmp_path / "refused", **sections)
+    assert str(refusal.value).partition("such as ")[2].split(", ") == expected
+    for kind in expected:
+        fedsim.run(algorithm={"kind": kind, "lr": 0.1}, folder=tmp_path / kind, **sections)
+
+
+@pytest.mark.slow
 def test_nodes_are_tested_on_records_of_their_own_kind(tmp_path):
     """The accuracy of each node's model on a fifth of its records, which are not used for training."""
     split = {"kind": "sorted", "held_out": 0.2}
