@@ -15,7 +15,8 @@ excess matters. Times vary by about 25 %, so a mark is a reason to profile, and 
 C functions that each added node calls in a round. It does not depend on the machine, and `L` marks a loop over nodes.
 
 These marks are known: SAGA's table, test records on the nodes, the accountant of a first run, Poisson batches, whose
-draws read every record, and the loops of FZooS and `moe_training` over their nodes.
+draws read every record, unequal nodes, sparse models that outgrow the processor's cache, and the loops of FZooS and
+`moe_training` over their nodes.
 """
 
 from __future__ import annotations
