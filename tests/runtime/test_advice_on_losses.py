@@ -7,6 +7,7 @@ from types import ModuleType
 import numpy as np
 import pandas as pd
 import pytest
+import torch
 from scipy.optimize import least_squares
 from scipy.stats import median_abs_deviation
 from sklearn.linear_model import PoissonRegressor
@@ -201,6 +202,74 @@ def test_losses_of_one_name_differ_even_if_only_far_from_zero():
         return loss
 
     first, same, other = (fedsim.run(**scenario(capped(cap), WAGES)) for cap in (1000.0, 1000.0, 2000.0))
+    assert not losses_differ([first, same])
+    assert losses_differ([first, other])
+
+
+COUNTING_LOSSES = """
+calls, history = 0, []
+
+
+def scaled(scale):
+    def loss(output, y):
+        global calls
+        calls += 1
+        history.append(output.detach().sum())
+        return scale * (output.flatten() - y.flatten()).square().mean()
+
+    return loss
+
+
+def as_step(loss):
+    return lambda model, batch: loss(model(batch[0]), batch[1])
+
+
+loss, other_loss = scaled(1.0), scaled(0.01)
+step, other_step = as_step(loss), as_step(other_loss)
+"""
+
+
+@pytest.mark.parametrize("key", ["loss", "step"])
+@pytest.mark.parametrize("form", ["file", "object"])
+def test_networks_are_only_ranked_by_the_same_loss(key, form, tmp_path):
+    """Methods, models and seeds may differ, and the loss may count and log its calls."""
+    file = tmp_path / "losses.py"
+    file.write_text(COUNTING_LOSSES)
+    script = {"__name__": "__main__"}
+    exec(COUNTING_LOSSES, script)
+
+    def network(name, *hidden):
+        model = torch.nn.Sequential(torch.nn.Linear(2, 1), *hidden)
+        records = torch.tensor(X[:40]).float(), torch.tensor(X[:40, :1]).float()
+        return fedsim.Network(model, records, **{key: f"{file}:{name}" if form == "file" else script[name]})
+
+    def conclusion(rival):
+        study = fedsim.run(
+            topology={"kind": "ring", "n": 4},
+            problem=network(key),
+            algorithm={"kind": "gradient_tracking", "eta": 0.05},
+            schedule={"horizon": 3},
+            seeds=2,
+            variants={"own": {}, "rival": {"problem": rival, "algorithm": {"kind": "decentralized_sgd", "eta": 0.01}}},
+        )
+        return str(study)
+
+    assert "different losses" not in conclusion(network(key, torch.nn.Linear(1, 1)))
+    assert "no winner, because the variants have different losses" in conclusion(network(f"other_{key}"))
+
+
+def test_the_options_of_a_loss_of_torch_make_it_another_loss():
+    """Two objects with the same options are the same loss."""
+
+    def run(delta):
+        records = torch.tensor(X[:40]).float(), torch.tensor(X[:40, :1]).float()
+        problem = fedsim.Network(torch.nn.Linear(2, 1), records, loss=torch.nn.HuberLoss(delta=delta))
+        algorithm = {"kind": "decentralized_sgd", "eta": 0.01}
+        return fedsim.run(
+            topology={"kind": "ring", "n": 4}, problem=problem, algorithm=algorithm, schedule={"horizon": 1}
+        )
+
+    first, same, other = map(run, (0.5, 0.5, 0.1))
     assert not losses_differ([first, same])
     assert losses_differ([first, other])
 
