@@ -14,6 +14,7 @@ from fedsim.api.algorithm import SyncAlgorithm
 from fedsim.certify.case import Case, read
 from fedsim.components import registry
 from fedsim.errors import InputError
+from fedsim.results.saved_scenarios import load_scenario
 from fedsim.runtime.build import prepare
 from fedsim.scenario.load import load_study
 
@@ -71,7 +72,7 @@ def cases(
 
 def _cases_of_scenario(file: str, overrides: list[str], *, changing: bool, short: bool) -> list[Case]:
     """Return one case for each variant of a scenario, from its first run."""
-    study = load_study(file, overrides=overrides, short=short)
+    study = load_scenario(file, overrides=overrides, short=short)
     first_runs = {}
     for run in study.runs:
         first_runs.setdefault(run.variant, run)

@@ -110,8 +110,7 @@ class Ledger:
     Attributes:
         entries: the releases, in order.
         promised: events that are known to fit into the budget, from the calibrated schedule, or None.
-        refines_grid: whether the accountant may refine its grid. Runs that versions before 0.6.0 have started keep
-            the coarse one, so that their epsilon continues the recorded values.
+        refines_grid: whether the accountant may refine its grid.
     """
 
     def __init__(self, delta: float, relation: str, exposure: Sequence[float], fresh: bool = False) -> None:

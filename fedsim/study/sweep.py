@@ -18,9 +18,10 @@ from fedsim.results.comparison.curves import outcome_summary
 from fedsim.results.folder import RUN
 from fedsim.results.ownership import guarded, is_own, named_by_user, refuse_unsafe_folder
 from fedsim.results.result import STUDY, StudyResult, load
+from fedsim.results.saved_scenarios import load_again, load_scenario
 from fedsim.results.trials import TABLE, offsets_in
 from fedsim.scenario.keywords import Sections
-from fedsim.scenario.load import Study, load_study
+from fedsim.scenario.load import Study
 from fedsim.scenario.overrides import parse_overrides
 from fedsim.study.execution.driver import numbered, run_study
 from fedsim.study.execution.executors import Executor, Workers
@@ -112,7 +113,7 @@ def sweep(
 
 
 def _stored_sweep(root: Path) -> Study:
-    return load_study(**on_root(lambda: StudyResult(root).facts["source"]))
+    return load_again(on_root(lambda: StudyResult(root).facts["source"]))
 
 
 def _load_as_sweep(
@@ -127,10 +128,10 @@ def _load_as_sweep(
     elif sections:
         # The scenario is a file, so only overrides can change its sections.
         overrides = {**sections, **parse_overrides(overrides)}
-    study = load_study(scenario, overrides=overrides, short=short)
+    study = load_scenario(scenario, overrides=overrides, short=short)
     if len(study.runs) > 1 and not study.is_sweep:
         # An empty `sweep` section turns the variants and seeds into cells.
-        return load_study(scenario, overrides={**parse_overrides(overrides), "sweep": {}}, short=short)
+        return load_scenario(scenario, overrides={**parse_overrides(overrides), "sweep": {}}, short=short)
     return study
 
 
@@ -167,7 +168,7 @@ def run_sweep(
 
 def continue_sweep(source: Mapping[str, Any], root: Path, progress: Progress | None) -> StudyResult:
     """Continue an interrupted sweep from the `source` in its `study.json`."""
-    study = load_study(**source)
+    study = load_again(source)
     refuse_disagreement((*study.tuning, *study.runs), connected())
     return run_sweep(study, root, progress=progress)
 

@@ -37,12 +37,12 @@ def calibrate(scenario: str | Path, overrides: Sequence[str] = ()) -> dict[str, 
     """
     from fedsim.parallel.collectives import connected
     from fedsim.parallel.machine import prepare as prepare_machine
+    from fedsim.results.saved_scenarios import load_scenario
     from fedsim.runtime.build import gradient_seconds, prepare
-    from fedsim.scenario.load import load_study
 
     prepare_machine()
     transport = connected()
-    prepared = prepare(load_study(scenario, overrides=overrides).runs[0])
+    prepared = prepare(load_scenario(scenario, overrides=overrides).runs[0])
     if transport.size < 2 or prepared.topology.n != transport.size:
         raise InputError(
             f"calibrate: got {transport.size} processes for {prepared.topology.n} nodes. Start one process "

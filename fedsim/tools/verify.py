@@ -130,14 +130,14 @@ def as_json(outcomes: Sequence[Outcome]) -> dict[str, Any]:
 
 def _refuse_unverifiable(scenario: Path, overrides: Sequence[str], short: bool) -> None:
     """Raise an InputError if this process belongs to a job, or if the runs cannot be equal bit for bit."""
-    from fedsim.scenario.load import load_study
+    from fedsim.results.saved_scenarios import load_scenario
 
     enclosing_launchers = launcher_sizes()
     if enclosing_launchers:
         raise InputError(
             f"verify starts jobs itself. Run it without {'torchrun' if 'torch' in enclosing_launchers else 'mpirun'}"
         )
-    for run in load_study(scenario, overrides=overrides, short=short).runs:
+    for run in load_scenario(scenario, overrides=overrides, short=short).runs:
         if run.schedule.get("kind") == "live":
             raise InputError(
                 "verify compares results bit for bit, and every run in real time is different. Use `fedsim replay RUN`"

@@ -8,6 +8,7 @@ from support.runs import interrupted_run
 import fedsim
 from fedsim.privacy.noise_multipliers import _calibrated
 from fedsim.privacy.sampled import epsilon_of_events
+from fedsim.results.folder import write_facts
 
 
 @pytest.mark.slow
@@ -53,8 +54,9 @@ def test_a_run_of_an_earlier_version_keeps_its_coarse_grid(tmp_path, monkeypatch
             fedsim.run(**sections, folder=tmp_path / "cut", progress=interrupt)
     epsilon_of_events.cache_clear()
     _calibrated.cache_clear()
-    ledger = tmp_path / "cut/ledger.jsonl"
-    ledger.write_text(ledger.read_text().replace(', "refines_grid": true', ""))
+    facts = fedsim.load(tmp_path / "cut").facts
+    flags = dict.fromkeys(("predates_0_8", "predates_0_10", "predates_0_13", "predates_0_14"), False)
+    write_facts(tmp_path / "cut/run.json", facts | flags | {"format": 0})
 
     resumed = fedsim.resume(tmp_path / "cut")
     assert resumed.digest == whole.digest != fedsim.run(**sections, folder=tmp_path / "new").digest

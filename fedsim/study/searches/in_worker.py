@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.results.folder import read_facts, write_facts
 from fedsim.results.result import TUNING
-from fedsim.scenario.load import Study, load_study
+from fedsim.results.saved_scenarios import load_again
+from fedsim.scenario.load import Study
 from fedsim.study.execution.pending import PAUSE_SECONDS, State, allow_further_attempt, is_settled
 from fedsim.study.retime import without_retimed
 from fedsim.study.searches.scheduler import Search, in_lockstep
@@ -46,7 +47,7 @@ class SharedStudy:
 
     @cached_property
     def study(self) -> Study:
-        return load_study(**self.source)
+        return load_again(self.source)
 
 
 @dataclass(frozen=True)
