@@ -456,7 +456,7 @@ def test_parts_that_a_program_does_not_support_are_rejected():
         run(polytopes(), record={"metrics": ["stationarity"]})
     with pytest.raises(InputError, match="unless you set unique=True"):
         run(Program(polytope, N, DIM), record={"metrics": ["distance"]})
-    with pytest.raises(InputError, match="a term for each node needs the goal minimum"):
+    with pytest.raises(InputError, match="a term for each node does not support private variables"):
         run({"kind": "allocation", "composite": Points()}, section_of("extragradient"))
     done = cli("certify", scenario_file("polytopes", algorithm={"kind": "nids"}), cwd=Path.cwd())
     assert "certificates assume one common term" in " ".join(done.stderr.split())
