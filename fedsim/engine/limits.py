@@ -65,7 +65,7 @@ class Limits:
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
         """Restore the reached limit, if the checkpoint has one."""
-        self.reached = str(saved.get("stop.reached", "")) or self.reached
+        self.reached = str(saved["stop.reached"]) or self.reached
 
     def first_exceeded(self, counts: Counts) -> str | None:
         """Return the first count that exceeds its bound."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -140,12 +140,15 @@ class Journal:
         except OSError as error:
             raise unwritable(self._files.path, error) from error
 
-    def checkpoint(self, arrays: Mapping[str, NDArray | Pieces], wall: float) -> None:
-        """Save the whole state together with the length of the metrics."""
+    def checkpoint(
+        self, arrays: Mapping[str, NDArray | Pieces], wall: float, solutions: Callable[[], Mapping[str, Any]] = dict
+    ) -> None:
+        """Save the whole state together with the length of the metrics, and the `solutions` of solvers."""
         assert self._recorder is not None
         with self._reporting_write_errors():
             if self.is_in_table:
                 self._leave_table()
+            self._files.write_solutions(solutions)
             # With the number of rows and their hash, a resumed run can check that the recorded metrics are intact.
             progress = {"rows": len(self._recorder), "metrics": self._recorder.rows_hash, "wall_seconds": wall}
             self._files.save_checkpoint(arrays, {**progress, **self._input_hashes, **self._version_and_parameters})

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
 
 FILE = "queries.parquet"
-UNITS_KEY = "units"  # key in the file's metadata. Earlier versions lack it, and wrote points relative to the box.
 
 
 def write_queries(folder: Path, columns: dict[str, NDArray], layout: Layout) -> None:
@@ -42,9 +41,7 @@ def write_queries(folder: Path, columns: dict[str, NDArray], layout: Layout) -> 
         has_points = in_order.ndim > 1  # Arrow takes no matrix, so `x` becomes a list of its rows.
         table[name] = pa.array(list(in_order) if has_points else in_order)
     with whole(folder / FILE) as file:
-        # Earlier versions wrote `x` relative to the search box. This entry tells readers not to convert it from there.
-        in_user_coordinates = {UNITS_KEY: "of the user"}
-        pq.write_table(pa.table(table, metadata=in_user_coordinates), file)
+        pq.write_table(pa.table(table), file)
 
 
 def read_queries(folder: Path) -> pd.DataFrame:
@@ -59,10 +56,7 @@ def read_queries(folder: Path) -> pd.DataFrame:
 
     if not (folder / FILE).exists():
         raise InputError(f"{folder}: this run has no log of function values, because its problem is not a black box")
-    table = pq.read_table(folder / FILE)
-    log = table.to_pandas()
-    metadata = table.schema.metadata or {}
-    is_of_earlier_version = UNITS_KEY.encode() not in metadata  # Those saved the points relative to the search box.
-    if "x" in log and len(log) and is_of_earlier_version:
+    log = pq.read_table(folder / FILE).to_pandas()
+    if "x" in log and len(log):
         log["x"] = list(from_unit_box(folder, np.stack(log["x"].to_list())))
     return log

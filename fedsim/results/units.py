@@ -1,4 +1,4 @@
-"""Converts points of black boxes to the user's units. Earlier versions saved them relative to the box."""
+"""Converts the points of a black box to the user's units, if a run has saved them relative to its box."""
 
 from __future__ import annotations
 
@@ -15,11 +15,10 @@ if TYPE_CHECKING:
 
 
 def from_unit_box(folder: Path, points: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Convert points `[..., dim]` from the unit box to the user's units. Without a box, they stay unchanged."""
-    problem = RunFolder(folder).read_run().get("problem", {})
-    # A standard test function records its box as "real_box". Other runs may have recorded "lower" and "upper".
-    low, high = problem.get("real_box") or (problem.get("lower"), problem.get("upper"))
-    if low is None or high is None:
+    """Convert saved points `[..., dim]` to the user's units. Without the fact `unit_box`, they already have these."""
+    box = RunFolder(folder).read_run().get("unit_box")
+    if box is None:
         return points
+    low, high = box
     inside_unit_box = points.clip(0.0, 1.0)  # so that the result lies within the user's bounds
     return np.asarray(low) + (np.asarray(high) - np.asarray(low)) * inside_unit_box

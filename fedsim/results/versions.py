@@ -16,8 +16,7 @@ CHANGELOG = 'see "Changed results" in the changelog'
 
 def version_of(facts: Mapping[str, Any]) -> str:
     """Return the version of fedsim that started a run; a resumed one keeps it."""
-    first_release = "0.1.0"  # assumed if the run has recorded no version
-    return str(facts.get("started_with") or facts.get("versions", {}).get("fedsim", first_release))
+    return str(facts.get("started_with") or facts.get("versions", {}).get("fedsim", "unknown"))
 
 
 def has_started(facts: Mapping[str, Any]) -> bool:

@@ -6,7 +6,6 @@ import hashlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Protocol
 
-import numpy as np
 import torch
 from numpy.typing import NDArray
 
@@ -84,16 +83,6 @@ class Driver(Protocol):
 def own_counts(counts: Counts) -> dict[str, int]:
     """Return the counts that describe a single node."""
     return {name: int(count) for name, count in counts.as_dict().items() if name in COUNTS}
-
-
-def count_arrays(counts: dict[str, int]) -> dict[str, NDArray]:
-    """Return counts as arrays of a checkpoint."""
-    return {f"count.{name}": np.array(count) for name, count in counts.items()}
-
-
-def saved_counts(saved: dict[str, NDArray]) -> dict[str, int]:
-    """Return the counts in a checkpoint."""
-    return {name: int(saved[f"count.{name}"]) for name in COUNTS}
 
 
 def _is_same_on_all_ranks(values: torch.Tensor, method: Method) -> bool:

@@ -32,10 +32,11 @@ from fedsim.api.speeds import SpeedRule, Speeds
 from fedsim.columns import Counts
 from fedsim.engine.events import kernel
 from fedsim.engine.features.throttle import Throttle
+from fedsim.engine.runner import count_arrays, saved_counts
 from fedsim.errors import Diverged, FedsimWarning, InputError, RunError
 from fedsim.live.node_events import ACCEPT, OFFER
 from fedsim.live.runner import LiveEvents, Shortfall
-from fedsim.training.driver import count_arrays, own_counts, saved_counts
+from fedsim.training.driver import own_counts
 from fedsim.training.job import refuse_different_places
 from fedsim.training.loaders import repeatedly
 from fedsim.training.model import Gradient
@@ -204,12 +205,10 @@ class GossipDriver:
         # The saved state replaces that of the start, so any gradient will do.
         runner = self._runner or self._start(Gradient(torch.zeros_like(self._x0), running_statistics, missing=[]))
         runner.continue_from(saved)
-        # The states of versions before 0.7.0 continue without weights.
-        runner.weight, self._steps_per_unit, is_measuring = saved.get("pacing", np.array([1.0, 1.0, 0.0])).tolist()
+        runner.weight, self._steps_per_unit, is_measuring = saved["pacing"].tolist()
         self._is_measuring = bool(is_measuring)
-        # Those before 0.8.0 lack these two.
-        self._unstretched_time, self._cancelled_time = saved.get("stretch", np.array([runner.now, 0.0])).tolist()
-        slowest_steps, own_steps = saved.get("reported_steps", np.zeros(2, int)).tolist()
+        self._unstretched_time, self._cancelled_time = saved["stretch"].tolist()
+        slowest_steps, own_steps = saved["reported_steps"].tolist()
         self._reported_steps = slowest_steps, own_steps
         runner.counts.restore(saved_counts(saved))
         self.request = GradientRequest(runner.point(), running_statistics, batch=None)

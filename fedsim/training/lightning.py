@@ -31,7 +31,7 @@ _INSTALLED = [name for name in ("lightning.pytorch", "pytorch_lightning") if fin
 _CALLBACKS = [import_module(f"{name}.callbacks") for name in _INSTALLED or ["lightning.pytorch"]]
 # From this version on, Lightning broadcasts before every batch whether rank 0 has got SIGTERM. No option prevents it.
 _WAITS_FROM = (2, 5, 2)
-# Earlier versions replace the iterator that the callback has continued, if a job resumes at the start of an epoch.
+# An older Lightning replaces the iterator that the callback has continued, if a job resumes at the start of an epoch.
 _RESUMES_FROM = (2, 5, 3)
 
 

@@ -29,11 +29,11 @@ from fedsim.training.job import UNEQUAL_LOADERS, joined
 from fedsim.training.methods import Options, method_of
 from fedsim.training.model import START_AGAIN, LoopModel
 from fedsim.training.rounds import RoundsDriver
+from fedsim.training.stored_states import FORMAT, current_state
 from fedsim.training.tensors import OtherTensors, copy_from_first_rank
 from fedsim.training.wrappers import Wrappers
 
 Batch = TypeVar("Batch")
-FORMAT = 2  # of `state_dict`. Later versions of fedsim must read it.
 # The modules in which trainers call `step`, and those of their callbacks.
 CALLBACK_BY_TRAINER = {
     "transformers.trainer": "fedsim.training.huggingface",
@@ -448,6 +448,8 @@ class Optimizer(torch.optim.Optimizer):
             content = rank_files.read(state_dict[rank_files.KEY], self.rank)
             state_dict, why_unreadable = ({}, content) if isinstance(content, str) else (content, None)
         state = state_dict.get("fedsim")
+        if state is not None:
+            state = current_state(state, self._identity(), self._groups)
         self._check_states_of_all_ranks(state, why_unreadable)
         assert state is not None
         has_weights_of_script = any(self._model.differences())
@@ -464,23 +466,21 @@ class Optimizer(torch.optim.Optimizer):
         super().load_state_dict({"state": entries, "param_groups": state_dict["param_groups"]})
         self._groups.read(self.param_groups)
         arrays = {name: tensor.cpu().numpy().copy() for name, tensor in state["arrays"].items()}
-        if state["format"] == 1 and self._groups.update is not None:
-            arrays = {name: self._groups.update.with_counted_steps(array) for name, array in arrays.items()}
         has_moved = any(self._job.transport.gather_objects(self._model.follow_device()))
         if has_moved and isinstance(self._driver, RoundsDriver):
             self._driver.use_device(self._model.device)
         self._driver.load(arrays)
-        self._other_tensors.load(state.get("other tensors", {}))
+        self._other_tensors.load(state["other tensors"])
         self.steps = state["steps"]
         self._n_skipped_steps = state["skipped"]
         self._driver.wire_bytes = state["wire_bytes"]
-        self._has_marked_state = state.get("has marked state", False)
+        self._has_marked_state = state["has marked state"]
         moments.renew_marks(self.state)
         self._collected_states = None
         self._loaded_trainer_state = state_dict.get("trainer")
 
         # Libraries move an optimiser to a device by loading its own state. That must not undo the script's changes.
-        keeps_weights = has_weights_of_script and state.get("weights of script", False)
+        keeps_weights = has_weights_of_script and state["weights of script"]
         self._warn_of_other_weights(has_weights_of_script and not keeps_weights)
         if keeps_weights:
             self._model.expect(self._driver.request.point)
@@ -530,8 +530,7 @@ class Optimizer(torch.optim.Optimizer):
         if self._has_one_state:
             del identity["rank"]
         for name, value in identity.items():
-            # Stored states may lack a name that was added later.
-            if state.get(name, value) != value:
+            if state[name] != value:
                 return f"the state has {name} {quoted(state[name])} instead of {quoted(value)}"
         return None
 

@@ -19,14 +19,14 @@ from numpy.typing import NDArray
 from fedsim.algorithms.sgd import DecentralizedSGD
 from fedsim.api.algorithm import SyncAlgorithm
 from fedsim.engine.feature import Bound, Feature, Run
-from fedsim.engine.features.order import ALWAYS_SAVED
 from fedsim.engine.features.real_job import RealJob
 from fedsim.engine.rounds.run import Rounds
+from fedsim.engine.runner import count_arrays, saved_counts
 from fedsim.engine.states import saved_fields
 from fedsim.errors import FedsimWarning, Unsupported
 from fedsim.parallel.links import links_between
 from fedsim.runtime.runners import matrices_of
-from fedsim.training.driver import count_arrays, own_counts, saved_counts
+from fedsim.training.driver import own_counts
 from fedsim.training.groups import Scheduled
 from fedsim.training.loaders import equally_many_batches, one_epoch
 from fedsim.training.model import Gradient
@@ -226,14 +226,10 @@ class RoundsDriver:
 
     def _restore(self, saved: dict[str, NDArray]) -> None:
         """Give the engine the state and the counts of a checkpoint, and the values that its next round has read."""
-        # The engine expects statistics of compressed messages in every checkpoint. A training loop does not save them.
-        self._runner.load(saved | {name: np.array(0) for name in ALWAYS_SAVED})
+        self._runner.load(saved)
         self._runner.counts.restore(saved_counts(saved))
         if "groups" in saved:
             self._round_start.resumed_values = [Scheduled(*values) for values in saved["groups"].tolist()]
-        elif "step" in saved:  # In format 1, only the step size could change.
-            step = float(saved["step"])
-            self._round_start.resumed_values = [values._replace(step=step) for values in self._groups.current]
         saved.clear()  # The thread would keep these arrays for ever.
 
     def _after_round(self) -> None:

@@ -10,9 +10,7 @@ from collections.abc import Callable, Sequence
 from itertools import groupby
 from typing import Any
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 
 from fedsim.algorithms.optimisers import SGD, Adam, Missing, Moments, Muon, warmed_up
 from fedsim.api.frozen import with_fields
@@ -143,17 +141,3 @@ class GroupedUpdate:
         if own_moments is not None and len(parts) > 1:
             for part, values in zip(parts, own_moments.split([part.shape[2] for part in parts], dim=2), strict=True):
                 part.copy_(values)
-
-    def with_counted_steps(self, array: NDArray[Any]) -> NDArray[Any]:
-        """Convert an array of a state of format 1, whose moments of Adam have the corrections `1 - beta^steps`."""
-        optimiser = self._optimiser
-        if not isinstance(optimiser, Adam) or array.shape[1:] != (4, self._dim):
-            return array
-        beta, row = max((optimiser.beta1, 2), (optimiser.beta2, 3))
-        first_columns = [min(begin, self._dim - 1) for begin, _ in self._ranges]
-        # A correction that has been rounded to 1 needs no exact number of steps.
-        power = np.maximum(1 - array[:, row, first_columns].astype(np.float64), 1e-17)
-        moments = np.zeros((len(array), *self._shape_of_adam), array.dtype)
-        moments[:, :2, : self._dim] = array[:, :2]
-        moments[:, -1, -len(first_columns) :] = np.round(np.log(power) / np.log(max(beta, 1e-17)))
-        return moments

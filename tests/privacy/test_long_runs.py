@@ -56,7 +56,7 @@ def test_a_run_of_an_earlier_version_keeps_its_coarse_grid(tmp_path, monkeypatch
     _calibrated.cache_clear()
     facts = fedsim.load(tmp_path / "cut").facts
     flags = dict.fromkeys(("predates_0_8", "predates_0_10", "predates_0_13", "predates_0_14"), False)
-    write_facts(tmp_path / "cut/run.json", facts | flags | {"format": 0})
+    write_facts(tmp_path / "cut/run.json", facts | flags | {"format": 0, "started_with": "0.5.0"})
 
     resumed = fedsim.resume(tmp_path / "cut")
     assert resumed.digest == whole.digest != fedsim.run(**sections, folder=tmp_path / "new").digest

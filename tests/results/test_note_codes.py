@@ -1,8 +1,11 @@
 """Logic reads the codes of notes, and only matches words in the folders of earlier versions."""
 
+from pathlib import Path
+
 import fedsim
 from fedsim.errors import code_of
 from fedsim.results.comparison.notes import message_notes, notes_of
+from fedsim.results.migrations import current_study
 from fedsim.results.note_codes import coded_notes
 
 RING = {"topology": {"kind": "ring", "n": 4}, "problem": {"kind": "quadratic", "dim": 2}, "schedule": {"horizon": 9}}
@@ -27,5 +30,6 @@ def test_a_note_from_before_the_run_keeps_its_code(tmp_path):
 def test_words_only_count_in_a_folder_without_codes():
     """Such a folder is from version 0.12.0 or earlier."""
     facts = {"notes": ["loss grew from 1 to 90", "see whether the loss grew from the start", "cluster.network: no"]}
-    assert [*map(code_of, coded_notes(facts))] == ["got worse", "", "cluster"]
-    assert [*map(code_of, coded_notes(facts | {"note_codes": {}}))] == ["", "", ""]
+    without_codes, with_codes = (current_study(each, Path(), list) for each in (facts, facts | {"note_codes": {}}))
+    assert [*map(code_of, coded_notes(without_codes))] == ["got worse", "", "cluster"]
+    assert [*map(code_of, coded_notes(with_codes))] == ["", "", ""]

@@ -7,6 +7,7 @@ import pytest
 
 import fedsim
 from fedsim.results.folder import read_facts, write_facts
+from fedsim.results.migrations import FORMAT
 from fedsim.scenario.load import load_study
 
 SMALL = {
@@ -140,7 +141,7 @@ def test_facts_tell_the_text_inf_from_the_number(tmp_path):
     """The key does not matter."""
     facts = {"any": ["inf", math.inf, {"value": "nan", "low": -math.inf}], "of": "-inf"}
     write_facts(tmp_path / "run.json", facts)
-    assert read_facts(tmp_path / "run.json", ()) == facts | {"inode": tmp_path.stat().st_ino}
+    assert read_facts(tmp_path / "run.json", ()) == facts | {"format": FORMAT, "inode": tmp_path.stat().st_ino}
 
 
 @pytest.mark.slow

@@ -54,7 +54,7 @@ def _titles_of_other_keys(runs: Sequence[Result], keys: Sequence[str], key: str)
     recorded = [run.facts.get("reported_as", {}).get("titles") for run in runs]
     if all(recorded):
         return [", ".join(title for name, title in titles.items() if name != key) for titles in recorded]
-    # Runs have no titles if only one key has several values, or if a version before 0.8.0 wrote them.
+    # Runs have no titles if only one key has several values.
     other_keys = ",".join(other for other in keys if other != key)
     others = [settings_under(run, other_keys) if other_keys else {} for run in runs]
     others = [{name: value for name, value in settings.items() if name != key} for settings in others]
@@ -62,9 +62,7 @@ def _titles_of_other_keys(runs: Sequence[Result], keys: Sequence[str], key: str)
 
 
 def _number_of(run: Result, key: str) -> float | None:
-    # Versions before 0.7.0 only have the value in the scenario.
-    value = run.facts.get("reported_as", {}).get("numbers", {}).get(key, settings_under(run, key).get(key))
-    return value if type(value) in (int, float) else None
+    return run.facts.get("reported_as", {}).get("numbers", {}).get(key)
 
 
 def changes_of_winner(series_by_key: Mapping[str, Series], verdicts: Mapping[str, Verdict]) -> Iterator[str]:

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedsim.scenario.grid import UNSETTLED
 from fedsim.scenario.selection import DEFAULT_TRIALS
-from fedsim.scenario.stored_baselines import ON_STORED_VALUES
 from fedsim.scenario.tunings import ADVISED_SEEDS
 
 if TYPE_CHECKING:
@@ -26,9 +25,7 @@ def grid_edges_by_variant(result: Result | StudyResult) -> dict[str, list[str]]:
 
 def stored_baselines(result: Result | StudyResult) -> set[str | None]:
     """Return the variants whose values come from an earlier tuning, which the settings of `select` cannot change."""
-    # Before version 0.7.0, only this note marks them.
-    noted = {run.variant for run in result.runs if ON_STORED_VALUES in run.facts.get("notes", ())}
-    return noted.union(result.facts.get("baselines", {}).get("stored", ()))
+    return set(result.facts.get("baselines", {}).get("stored", ()))
 
 
 def without_edge_mark(name: str) -> str:

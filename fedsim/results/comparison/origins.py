@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal
-
-from fedsim.results.comparison.caveats import stored_baselines
-from fedsim.scenario.grid import UNSETTLED
+from typing import TYPE_CHECKING, Literal
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
@@ -55,30 +52,11 @@ def origins_among(
 def origins_of(result: Result | StudyResult) -> dict[str, Tuned]:
     """Return the origin of each variant. If the details of a tuning are unknown, the strictest rule applies."""
     recorded = result.facts.get("tuned", {})
-    choices = {choice["variant"]: choice for choice in result.facts.get("select", {}).get("choices", ())}
     origins = {}
     for variant, run in {run.variant: run for run in result.runs}.items():
         if variant in recorded:
             origins[variant] = Tuned(**recorded[variant])
-        elif variant in choices:
-            origins[variant] = _of_earlier_version(result, choices[variant])
         else:
             is_selected = run.facts.get("tuned_on") and not run.facts.get("is_tuning")
             origins[variant] = _UNKNOWN if is_selected else FIXED
     return origins
-
-
-def _of_earlier_version(result: Result | StudyResult, choice: Mapping[str, Any]) -> Tuned:
-    """Read the origin from the axes, which are all that versions before 0.8.0 have recorded."""
-    sweep = result.facts.get("sweep", {})
-    cell = choice.get("cell", {})
-    if choice["variant"] not in stored_baselines(result):
-        axes = sweep.get("axes", {}).get(choice["variant"], {})
-        constants = [key for key, axis in axes.items() if isinstance(axis, list) and len(axis) == 1]
-        cell = {key: value for key, value in cell.items() if key not in constants}
-    if not cell:
-        return FIXED
-    several_numbers = sum(type(value) in (int, float) for value in cell.values()) > 1
-    if sweep.get("open"):
-        return Tuned(by_search=True, several_numbers=several_numbers, unsettled=UNSETTLED in choice["edges"])
-    return Tuned(within="ranges" if result.facts["select"].get("trials") else "grids", several_numbers=several_numbers)

@@ -102,8 +102,8 @@ def _recordings(results: Sequence[Any], variants: Sequence[str] | None) -> dict[
             break
     if not recordings or any(name not in recordings for name in requested):
         raise InputError(
-            f"plot: {results[0].folder} has no frames of nodes and edges. Runs record them since version 0.3, unless"
-            " they have a server, a privacy guarantee, engine.frames: false, or over 80,000 nodes and edges"
+            f"plot: {results[0].folder} has no frames of nodes and edges. Runs record them unless they"
+            " have a server, a privacy guarantee, engine.frames: false, or over 80,000 nodes and edges"
         )
     return recordings
 

@@ -376,10 +376,3 @@ def test_building_a_module_leaves_global_randomness_alone():
     assert torch.equal(torch.random.get_rng_state(), before)
     assert torch.equal(first.initial, again.initial)
     assert not torch.equal(first.initial, other.initial)
-
-
-def test_multinomial_has_its_place_of_version_0_1_0():
-    """Programs may import it from `fedsim.problems.analytic.logistic`."""
-    from fedsim.problems.analytic import logistic
-
-    assert logistic.Multinomial is Multinomial
