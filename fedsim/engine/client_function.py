@@ -10,7 +10,7 @@ import torch
 from numpy.typing import NDArray
 from torch.utils._pytree import tree_map_only
 
-from fedsim.api.problem import Problem, smooth_part
+from fedsim.api.problem import Problem
 from fedsim.errors import RunError, own_line
 from fedsim.system.generators import seeded
 from fedsim.system.modules import as_row, copied, from_row
@@ -184,10 +184,9 @@ def _row_of_state_dict(problem: Problem, state_dict: Mapping[str, Any], like: to
 
 
 def _client_data(problem: Any, node: int) -> ClientData | None:
-    """Return the records of a node as NumPy arrays, or None if the problem has no data set, or an added term."""
+    """Return the records of a node as NumPy arrays, or None if the problem has no data set."""
     data = getattr(problem, "data", None)
-    # Released programs may combine a composite term with `data` that NumPy cannot represent, such as packed sequences.
-    if data is None or smooth_part(problem) is not problem:
+    if data is None:
         return None
     if hasattr(problem, "client_records") and not data.vocabulary:
         # The problem prepares the records as its model gets them.

@@ -1,7 +1,7 @@
-"""Decompression of files (gzip, bzip2, xz or zip). Archives of several files are rejected.
+"""Opens compressed files by their ending: `.gz`, `.bz2`, `.xz`, or `.zip` with one file.
 
 A small file can unpack to any size. fedsim therefore unpacks at most 1 GiB, or 200 times the size of the file if that
-is more, through at most four layers of compression.
+is more.
 """
 
 from __future__ import annotations
@@ -19,31 +19,18 @@ from typing import IO, Any, BinaryIO
 
 from fedsim.errors import InputError, few
 
-OPENER_BY_SIGNATURE: dict[bytes, Callable[[BinaryIO], Any]] = {
-    b"\x1f\x8b": gzip.open,
-    b"BZh": bz2.open,
-    b"\xfd7zXZ\x00": lzma.open,
-}
-"""The first bytes of compressed files, and the function that opens them."""
+OPENERS: dict[str, Callable[[BinaryIO], Any]] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
+COMPRESSION_SUFFIXES = (*OPENERS, ".zip")
+ZIPPED_FORMATS = (".npz", ".xlsx", ".xlsm", ".xlsb", ".ods")  # Their own readers unpack them.
 
 LARGEST = 1 << 30  # bytes to which any file may unpack
 RATIO = 200  # A large file may unpack to this multiple of its size.
-_USUAL_RATIO = 20  # A file that unpacks to at most this multiple of its size is read in one pass.
-MAX_LAYERS = 4
 PIECE = 1 << 24  # bytes that are unpacked at a time
 DAMAGED = (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error)
 
-ZIP_SIGNATURES = (b"PK\x03\x04", b"PK\x05\x06")
-SPREADSHEET_MEMBERS = {"[Content_Types].xml", "META-INF/manifest.xml"}
-"""Parts of zip archives that are a single document, such as those of Excel and LibreOffice."""
-
-COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz", ".zip")
-UNSUPPORTED_BY_SIGNATURE = {
-    b"(\xb5/\xfd": "zstd",
-    b"7z\xbc\xaf\x27\x1c": "7-Zip",
-    b"Rar!": "RAR",
-    b"\x1f\x9d": "compress",
-}
+# The first bytes of a file only serve to explain why it cannot be read.
+_ENDING_BY_SIGNATURE = {b"\x1f\x8b": ".gz", b"BZh": ".bz2", b"\xfd7zXZ\x00": ".xz", b"PK\x03\x04": ".zip"}
+_OTHER_PACKERS = {b"(\xb5/\xfd": "zstd", b"7z\xbc\xaf\x27\x1c": "7-Zip", b"Rar!": "RAR", b"\x1f\x9d": "compress"}
 
 
 @contextmanager
@@ -51,24 +38,22 @@ def opened(source: Path | bytes, where: str) -> Iterator[BinaryIO]:
     """Open a file for reading, and decompress it if necessary. A plain file is not read into memory.
 
     Args:
-        source: path of the file, or its content.
+        source: path of the file, or its plain content.
         where: what an error message begins with.
     """
-    stream = io.BytesIO(source) if isinstance(source, bytes) else source.open("rb")
-    with stream as file:
-        # Each compression format begins with its own magic bytes, its signature.
-        signatures = (*OPENER_BY_SIGNATURE, *ZIP_SIGNATURES, *UNSUPPORTED_BY_SIGNATURE)
-        start = file.read(max(map(len, signatures)))
-        file.seek(0)
-        if start.startswith(signatures):
-            _unused_name, content = decompressed(file="", data=file.read(), where=where)
-            yield io.BytesIO(content)
-        else:
+    if isinstance(source, bytes):
+        yield io.BytesIO(source)
+    elif source.suffix.lower() in (*COMPRESSION_SUFFIXES, *ZIPPED_FORMATS):
+        _, content = decompressed(source.name, source.read_bytes(), where)
+        yield io.BytesIO(content)
+    else:
+        with source.open("rb") as file:
+            _refuse_packed(file.peek(), where)
             yield file
 
 
 def decompressed(file: str, data: bytes, where: str) -> tuple[str, bytes]:
-    """Return the name and the content of a file after decompression. The first bytes determine the format.
+    """Return the name and the content of a file after decompression.
 
     Args:
         file: name of the file.
@@ -76,19 +61,28 @@ def decompressed(file: str, data: bytes, where: str) -> tuple[str, bytes]:
         where: what an error message begins with.
 
     Raises:
-        InputError: the file is an archive of several files, is damaged, has an unsupported compression format, or
-            exceeds the limits.
+        InputError: the file has a wrong ending, is an archive of several files, is damaged, or exceeds the limit.
     """
+    path = PurePath(file)
+    ending = path.suffix.lower()
     packed_size = len(data)
-    # After the last layer, one more pass is needed to find that the content is no longer compressed.
-    for _ in range(MAX_LAYERS + 1):
-        inner = _unpack_one_layer(file, data, packed_size, where)
-        if inner is None:
+    try:
+        if ending in OPENERS:
+            file, data = path.stem, _read_within_limit(OPENERS[ending](io.BytesIO(data)), packed_size, where)
+        elif ending == ".zip":
+            file, data = _only_member(zipfile.ZipFile(io.BytesIO(data)), packed_size, where)
+        if PurePath(file).suffix.lower() in ZIPPED_FORMATS and zipfile.is_zipfile(io.BytesIO(data)):
+            members = zipfile.ZipFile(io.BytesIO(data)).infolist()
+            refuse_large(sum(member.file_size for member in members), packed_size, where)
             return file, data
-        file, data = inner
-    raise InputError(
-        f"{where}: this file was compressed more than {MAX_LAYERS} times. Unpack it, and name the file inside"
-    )
+    except InputError:
+        raise  # An InputError is a ValueError, which the next clause would report as a damaged file.
+    except (zipfile.BadZipFile, RuntimeError, *DAMAGED) as error:
+        raise InputError(
+            f"{where}: this file is damaged, or is no {ending} file ({error}). Save it again, or correct its ending"
+        ) from None
+    _refuse_packed(data, where, is_unpacked=ending in COMPRESSION_SUFFIXES)
+    return file, data
 
 
 def refuse_large(unpacked: int, packed: int, where: str) -> None:
@@ -101,91 +95,40 @@ def refuse_large(unpacked: int, packed: int, where: str) -> None:
         )
 
 
-def _unpack_one_layer(file: str, data: bytes, packed_size: int, where: str) -> tuple[str, bytes] | None:
-    """Undo one compression. Return the name and the content of the file inside, or None if there is nothing to undo.
-
-    `packed_size` is that of the outermost file, and sets the limit for the unpacked size.
-    """
-    for signature, unpack in OPENER_BY_SIGNATURE.items():
-        if data.startswith(signature):
-            return _without_compression_suffix(file), _unpacked(unpack, data, packed_size, where)
-    _refuse_unsupported_packers(data, where)
-    return _only_file_of_zip(data, packed_size, where) if data.startswith(ZIP_SIGNATURES) else None
-
-
-def _unpacked(unpack: Callable[[BinaryIO], Any], data: bytes, packed_size: int, where: str) -> bytes:
-    """Return the content of compressed data, which `unpack` opens. Damaged data raise an InputError."""
-    try:
-        return _read_within_limit(lambda: unpack(io.BytesIO(data)), packed_size, where)
-    except InputError:
-        raise  # An InputError is a ValueError, which the next clause would report as a damaged file.
-    except DAMAGED as error:
-        raise InputError(f"{where}: the compressed file is damaged ({error}). Save it again") from None
-
-
-def _refuse_unsupported_packers(data: bytes, where: str) -> None:
-    """Raise an error if the data are a tar archive, or have a compression format that fedsim cannot unpack."""
-    for signature, packer in UNSUPPORTED_BY_SIGNATURE.items():
-        if data.startswith(signature):
-            raise InputError(f"{where}: {packer} has compressed this file. Unpack it, and name the file inside")
-    is_tar_archive = data[257:262] == b"ustar"
-    if is_tar_archive:
-        raise InputError(f"{where}: this is an archive. Unpack it, and name the file inside")
-
-
-def _read_within_limit(open_file: Callable[[], IO[bytes]], packed_size: int, where: str) -> bytes:
-    """Return the content of a compressed file, or raise an InputError if it unpacks to more than the limit.
-
-    A file above the limit must not fill the memory. The first pass therefore keeps only a moderate number of bytes, and
-    just counts the rest. A larger file that stays within the limit is read a second time.
-    """
+def _read_within_limit(file: IO[bytes], packed_size: int, where: str) -> bytes:
+    # A single `read` would reserve memory for the whole limit, which may exceed that of the machine.
     content = io.BytesIO()
-    unpacked_size = 0
-    max_bytes_to_keep = max(4 * PIECE, _USUAL_RATIO * packed_size)
-    with open_file() as file:
+    with file:
         while piece := file.read(PIECE):
-            unpacked_size += len(piece)
-            refuse_large(unpacked_size, packed_size, where)
-            if unpacked_size <= max_bytes_to_keep:
-                content.write(piece)
-    if unpacked_size <= max_bytes_to_keep:
-        return content.getvalue()
-    with open_file() as file:
-        return file.read()
+            refuse_large(content.tell() + len(piece), packed_size, where)
+            content.write(piece)
+    return content.getvalue()
 
 
-def _without_compression_suffix(file: str) -> str:
-    path = PurePath(file)
-    return path.stem if path.suffix.lower() in COMPRESSION_SUFFIXES else file
-
-
-def _only_file_of_zip(data: bytes, packed_size: int, where: str) -> tuple[str, bytes] | None:
-    """Return the name and the content of the only file in a zip archive. Raise an InputError for several files.
-
-    Return None for spreadsheets and NumPy archives, because their own readers unpack them.
-    """
-    try:
-        with zipfile.ZipFile(io.BytesIO(data)) as archive:
-            return _only_member(archive, packed_size, where)
-    except InputError:
-        raise  # An InputError is a ValueError, which the next clause would report as a damaged file.
-    except (zipfile.BadZipFile, RuntimeError, NotImplementedError, *DAMAGED) as error:
-        raise InputError(f"{where}: the zip file cannot be read ({error}). Unpack it") from None
-
-
-def _only_member(archive: zipfile.ZipFile, packed_size: int, where: str) -> tuple[str, bytes] | None:
-    """Return the name and the content of an open archive's only file, or None for spreadsheets and NumPy archives."""
-    refuse_large(sum(member.file_size for member in archive.infolist()), packed_size, where)
+def _only_member(archive: zipfile.ZipFile, packed_size: int, where: str) -> tuple[str, bytes]:
+    """Return the name and the content of an archive's only file."""
     # Folders do not count, and neither do the metadata that macOS adds.
     names = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
     if not names:
         raise InputError(f"{where}: this archive contains no file. Pack the file again")
-    is_spreadsheet = bool(SPREADSHEET_MEMBERS.intersection(names))
-    is_numpy_archive = all(name.endswith(".npy") for name in names)
-    if is_spreadsheet or is_numpy_archive:
-        return None
-    if len(names) != 1:
+    if len(names) > 1:
         raise InputError(
             f"{where}: this is an archive of {len(names)} files ({few(names, 4)}). Unpack it, and name one of them"
         )
-    return PurePath(names[0]).name, _read_within_limit(lambda: archive.open(names[0]), packed_size, where)
+    return PurePath(names[0]).name, _read_within_limit(archive.open(names[0]), packed_size, where)
+
+
+def _refuse_packed(start: bytes, where: str, is_unpacked: bool = False) -> None:
+    """Raise an error if the content that a reader would get is still compressed, or is an archive."""
+    unpack = "Unpack it, and name the file inside"
+    for signature, ending in _ENDING_BY_SIGNATURE.items():
+        if start.startswith(signature) and is_unpacked:
+            raise InputError(f"{where}: this file was compressed twice. {unpack}")
+        if start.startswith(signature):
+            other_formats = ", or give a spreadsheet or NumPy archive its own ending" if ending == ".zip" else ""
+            raise InputError(f"{where}: this file is compressed. Add {ending} to its name{other_formats}")
+    for signature, packer in _OTHER_PACKERS.items():
+        if start.startswith(signature):
+            raise InputError(f"{where}: {packer} has compressed this file. {unpack}")
+    if start[257:262] == b"ustar":
+        raise InputError(f"{where}: this is an archive. {unpack}")

@@ -6,6 +6,7 @@ import codecs
 import csv
 import re
 import unicodedata
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
@@ -15,7 +16,7 @@ ERRORS = ("#N/A", "#DIV/0!", "#VALUE!", "#REF!", "#NUM!", "#NAME?")
 """The texts that spreadsheets write for a formula without a value."""
 
 UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-SEPARATORS = ";\t,"  # In this order of preference, since a comma may be a decimal comma.
+SEPARATORS = ";\t|,"  # In this order of preference, since a comma may be a decimal comma.
 _LINES_TO_FIND_SEPARATOR = 1000  # Only the first lines of a table decide on its separator.
 SEPARATOR_LINE = re.compile(r'"?sep=.?"?')  # tells Excel the separator
 TUPLE = r"\((?:[^()]|\((?:[^()]|\([^()]*\))*+\))*+\)"  # Products of graphs have nested ones, such as ((0, 1), 2).
@@ -60,8 +61,8 @@ def decoded(data: bytes, name: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def rows(file: str, text: str, extra_separator: str = "", keep_empty: bool = False) -> list[Row]:
-    """Return the rows of a text table. Cells are separated by the most frequent of `;`, tab and `,`, or by blanks.
+def rows(file: str, text: str, allows_pipes: bool = False, keep_empty: bool = False) -> list[Row]:
+    """Return the rows of a text table. Cells are separated by `;`, tab or `,`, or else by blanks.
 
     `#` starts a comment, and `%` a comment line. Names that contain a separator must be in double quotes. The returned
     numbers have a decimal point and no thousands separators.
@@ -69,14 +70,14 @@ def rows(file: str, text: str, extra_separator: str = "", keep_empty: bool = Fal
     Args:
         file: name of the file, for error messages.
         text: its content.
-        extra_separator: an additional separator.
+        allows_pipes: whether `|` may be the separator.
         keep_empty: whether to return empty rows, and empty columns at the end, too.
 
     Raises:
         InputError: a quote is not closed, or the number format is ambiguous.
     """
     lines = _content_lines(text)
-    delimiter = separator([line for _, line in lines[:_LINES_TO_FIND_SEPARATOR]], extra_separator)
+    delimiter = separator_of_names([line for _, line in lines], allows_pipes)
     table = [(number, split_row(f"{file}:{number}", line, delimiter)) for number, line in lines]
     if not keep_empty:
         table = _without_empty_cells(table)
@@ -156,20 +157,45 @@ def refuse_surplus(where: str, cells: Sequence[str], names: Sequence[str]) -> No
         )
 
 
-def separator(lines: Sequence[str], extra_separator: str = "") -> str | None:
-    """Return the separator of the cells, which is one of `SEPARATORS` or `extra_separator`, or None for blanks.
+def separator(lines: Sequence[str], marks: str = SEPARATORS) -> str | None:
+    """Return that of the `marks` which separates the cells of a table or a graph, or None if only blanks can.
 
-    The character that occurs in the most lines wins, if at least half of the lines have it. Characters within quotes,
-    braces or parentheses do not count. If the first line begins with two integers and blanks between them, the result
-    is None: the edge lists of the KONECT collection begin so, and mix blanks and tabs.
+    A mark must occur in at least half of the lines. The best one occurs equally often in most of them. The caller has
+    removed the text in which separators do not count, such as that within quotes.
     """
-    if not lines or re.match(r"\d+ +\d+\s", lines[0]):
+    scores = dict[str, float]()
+    n_regular_top_lines = dict[str, int]()
+    for mark in marks:
+        counts = [line.count(mark) for line in lines]
+        n_lines_by_count = Counter(filter(None, counts))
+        if not n_lines_by_count or 2 * n_lines_by_count.total() < len(lines):
+            continue
+        n_regular, usual_count = max((n_lines, count) for count, n_lines in n_lines_by_count.items())
+        # The first line counts twice, because column names rarely contain separators.
+        scores[mark] = (n_regular + (counts[0] == usual_count)) / len(lines)
+        n_regular_top_lines[mark] = counts[:2].count(usual_count)
+    if not scores:
         return None
-    without_enclosed_text = [ENCLOSED_TEXT.sub("", line) for line in lines]
-    candidates = SEPARATORS + extra_separator  # Each character is one candidate.
-    n_lines_by_mark = {mark: sum(mark in line for line in without_enclosed_text) for mark in candidates}
-    best = max(n_lines_by_mark, key=n_lines_by_mark.__getitem__)
-    return best if 2 * n_lines_by_mark[best] >= len(lines) else None
+
+    # A character may occur inside a cell of every record, as in `A|B`, but then it is not in the header. So the first
+    # two lines decide between about equally good candidates.
+    nearly_best = [mark for mark, score in scores.items() if score >= 0.9 * max(scores.values())]
+    best = max(nearly_best, key=n_regular_top_lines.__getitem__)
+    if best != "\t":
+        return best
+    # Tabs may only stand between groups of blank-separated numbers, as in `1 2 3<tab>4 5 6`.
+    three_or_more_numbers = r"\s*[-+.\d]+( +[-+.\d]+){2,}\s*"
+    n_groups = sum(bool(re.fullmatch(three_or_more_numbers, cell)) for line in lines for cell in line.split("\t"))
+    return best if 2 * n_groups < len(lines) else None
+
+
+def separator_of_names(lines: Sequence[str], allows_pipes: bool = False) -> str | None:
+    """Return the `separator` of lines whose cells may be names of nodes, tuples or dictionaries."""
+    # The edge lists of the KONECT collection begin with two integers, and mix blanks and tabs.
+    if lines and re.match(r"\d+ +\d+\s", lines[0]):
+        return None
+    sample = [ENCLOSED_TEXT.sub("q", line) for line in lines[:_LINES_TO_FIND_SEPARATOR]]
+    return separator(sample, SEPARATORS if allows_pipes else SEPARATORS.replace("|", ""))
 
 
 def split_row(where: str, line: str, delimiter: str | None) -> list[str]:

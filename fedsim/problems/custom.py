@@ -38,13 +38,13 @@ def custom_options(spec: Mapping[str, Any], base: Path) -> Any:
     maker, taken = _maker_of(spec, base)
     if taken is None:
         # The method checks the other keys itself.
-        values = {key: value for key, value in spec.items() if key == "composite"}
+        values = {key: value for key, value in spec.items() if key in ("composite", NOISE)}
         return factory.make(Parameters, values, base, at=("problem",))
     names = signature(maker).parameters
+    if NOISE in names:
+        raise InputError(f"problem.kind: {spec['kind']} has a parameter {NOISE}, which fedsim adds itself. Rename it")
     if taken:
         options_class = factory.keys_of(maker, taken, base=Records)
-    elif NOISE in names:
-        raise InputError(f"problem.kind: {spec['kind']} has a parameter {NOISE}, which fedsim adds itself. Rename it")
     else:
         on_records = "data" in names or "parts" in names
         options_class = factory.keys_of(maker, taken, base=Records if on_records else Parameters, hidden=OFFERED)
@@ -65,9 +65,9 @@ def custom_problem(
     """
     maker, taken = _maker_of(spec, base)
     if taken is None:
-        # fedsim adds the composite term afterwards.
-        problem = maker({key: value for key, value in spec.items() if key not in ("kind", "composite")}, n, seed, base)
-        keeps_noise = True
+        # fedsim adds the composite term and the noise afterwards.
+        keys = {key: value for key, value in spec.items() if key not in ("kind", "composite", NOISE)}
+        problem = maker(keys, n, seed, base)
     else:
         # fedsim applies the standard options, such as `partition`, itself. The code only gets those that it names.
         values = {field.name: field_values(options)[field.name] for field in fields(options)}
@@ -77,7 +77,6 @@ def custom_problem(
         for key in _keys_for_kwargs(maker, taken, spec, type(options)):
             arguments[key] = factory.make(_AnyValue, {"value": spec[key]}, base).value
         problem = maker(*list(of_records.values())[:taken], **arguments)
-        keeps_noise = NOISE in arguments
     if not isinstance(problem, Problem):
         who = {None: "from_scenario", 2: "from_records", 0: "the function"}[taken]
         raise InputError(
@@ -85,15 +84,10 @@ def custom_problem(
         )
 
     notes = _notes_on_records(problem, records[0]) if records else []
-    noise = None if keeps_noise else noise_of_key(options.gradient_noise)
+    noise = noise_of_key(options.gradient_noise)
     if noise or (taken == 0 and (options.L, options.mu) != (None, None)):
         problem = copy.copy(problem)  # The code may return the same object for other keys.
         problem._gradient_noise = noise
-    if keeps_noise and NOISE in spec and (taken is None or NOISE not in signature(maker).parameters):
-        notes.append(
-            f"problem.{NOISE}: the class receives all keys, so fedsim adds no noise. To let fedsim add it, name a"
-            " function as problem.kind"
-        )
     assume_constants(problem, options)
     if taken is None:
         notes += _fill_in_constants(problem, spec)
@@ -136,8 +130,6 @@ def _keys_for_kwargs(maker: Any, taken: int, spec: Mapping[str, Any], options_cl
     known_keys = {"kind", *positional_names, *(field.name for field in fields(options_class))}
     if not taken:
         known_keys |= OFFERED
-    elif NOISE not in parameters:  # A class got this key before fedsim had it.
-        known_keys.remove(NOISE)
     return [key for key in spec if isinstance(key, str) and key not in known_keys]
 
 

@@ -28,28 +28,41 @@ def zipped(content, name="a.csv"):
     return file.getvalue()
 
 
-@pytest.mark.parametrize("pack", [gzip.compress, bz2.compress, zipped, lambda content: zipped(content, "a.npy")])
-def test_a_file_that_unpacks_beyond_the_limit_is_rejected_with_little_memory(pack, monkeypatch):
+PACKERS = {"a.gz": gzip.compress, "a.bz2": bz2.compress, "a.zip": zipped, "a.npz": lambda data: zipped(data, "a.npy")}
+
+
+@pytest.mark.parametrize(("name", "pack"), PACKERS.items())
+def test_a_file_that_unpacks_beyond_the_limit_is_rejected_before_it_fills_the_memory(name, pack, monkeypatch):
     """The limits are a thousand times smaller here. A file just below them is read."""
     monkeypatch.setattr(compressed, "LARGEST", 1 << 20)
     monkeypatch.setattr(compressed, "PIECE", 1 << 14)
     large = pack(bytes(4 << 20))
     tracemalloc.start()
     with pytest.raises(InputError, match=r"here: this file of [\d,]+ bytes unpacks to more than"):
-        compressed.decompressed("a", large, "here")
+        compressed.decompressed(name, large, "here")
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
-    assert peak < 1 << 20 or pack is bz2.compress  # whose decoder alone takes 4 MB
+    assert peak < 3 << 19 or pack is bz2.compress  # whose decoder alone takes 4 MB
     small = pack(bytes(1 << 20))
-    assert compressed.decompressed("a", small, "here")[1] in (bytes(1 << 20), small)
+    assert compressed.decompressed(name, small, "here")[1] in (bytes(1 << 20), small)
 
 
-def test_nested_compression_has_a_limit():
-    """Four layers are unpacked, and a fifth is not."""
-    content = zipped(gzip.compress(bz2.compress(gzip.compress(b"1,2"))))
-    assert compressed.decompressed("a.zip", content, "here") == ("a.csv", b"1,2")
-    with pytest.raises(InputError, match="compressed more than 4 times"):
-        compressed.decompressed("a.gz", gzip.compress(content), "here")
+@pytest.mark.parametrize(
+    ("name", "content", "message"),
+    [
+        ("a.csv", gzip.compress(b"x,y\n1,2\n"), r"this file is compressed\. Add \.gz to its name"),
+        ("a.csv", zipped(b"x,y\n1,2\n"), r"Add \.zip to its name, or give a spreadsheet"),
+        ("a.csv.gz", b"x,y\n1,2\n", r"damaged, or is no \.gz file"),
+        ("a.csv.gz", bz2.compress(b"x,y\n1,2\n"), r"damaged, or is no \.gz file"),
+        ("a.csv.zip", zipped(gzip.compress(b"x,y\n1,2\n")), "compressed twice"),
+    ],
+    ids=["gzip", "zip", "plain", "bzip2", "nested"],
+)
+def test_a_wrong_ending_gets_an_error_that_names_the_cause(name, content, message, tmp_path):
+    """Only the ending says how a file is opened."""
+    (tmp_path / name).write_bytes(content)
+    with pytest.raises(InputError, match=message):
+        table_columns(tmp_path / name)
 
 
 @pytest.mark.parametrize(

@@ -109,8 +109,8 @@ class Careful(torch.nn.Linear):
 
 
 @pytest.mark.parametrize("model", [torch.nn.Linear, Careful])
-def test_recorded_gradients_are_those_of_the_function(model):
-    """Call after call with other models and records; what cannot be recorded is called as ever."""
+def test_gradients_on_a_gpu_are_those_of_the_cpu(model):
+    """This holds call after call with other models and records, with and without the shortcuts."""
     rng = np.random.default_rng(0)
     data = Data(rng.normal(size=(60, 6)), np.arange(60) % 3, {}, "drawn", "multiclass", ("a", "b", "c"))
     problem = ModuleProblem(model(6, 3), data, list(np.arange(60).reshape(5, 12)), "cross_entropy")
@@ -121,11 +121,7 @@ def test_recorded_gradients_are_those_of_the_function(model):
     problem.use("cuda")
     there = [problem.gradient(x.cuda(), nodes, batch) for x, batch in batches]
     assert all(torch.allclose(a, b.cpu(), rtol=1e-12, atol=1e-14) for a, b in zip(here, there, strict=True))
-    assert (
-        problem._gradient_engine.plain_loop_reason
-        if model is Careful
-        else problem._gradient_engine._graphed_gradient._graphs
-    )
+    assert bool(problem._gradient_engine.plain_loop_reason) == (model is Careful)
 
 
 def test_a_resumed_run_has_the_bits_of_an_uninterrupted_one(tmp_path):

@@ -30,7 +30,7 @@ def test_a_checkpoint_with_fewer_counts_is_loaded():
     player.start()
     player.advance(2.0)
     saved, before = player.save(), player.counts.as_dict()
-    player.load({**saved, "numbers": saved["numbers"][:-1]})
+    player.load({name: array for name, array in saved.items() if name != "count.queries"})
     assert player.counts.as_dict() == before | {"queries": 0}
     assert np.array_equal(player.save()["v"], saved["v"])
 

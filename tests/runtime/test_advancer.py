@@ -11,9 +11,7 @@ def test_tiny_pieces_do_not_stall_at_a_rounding_error(monkeypatch, tmp_path):
     """After a resume just before an observation, the first pieces are far shorter than the time so far."""
     clock = itertools.chain([0.0], itertools.count(1.0, 1e-4))
     monkeypatch.setattr(shutdown, "perf_counter", lambda: next(clock))
-    p = SimpleNamespace(
-        kind=SimpleNamespace(in_rounds=False), scenario=SimpleNamespace(stop=None), most_seconds=math.inf
-    )
+    p = SimpleNamespace(kind=SimpleNamespace(in_rounds=False), scenario=SimpleNamespace(stop=None))
     for start in 0.3, 0.6, 0.7, 1.2:
         runner = SimpleNamespace(now=start, seconds_per_unit=None, shared_seconds=0.0)
         runner.advance = lambda until, runner=runner: setattr(runner, "now", until)

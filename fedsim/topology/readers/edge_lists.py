@@ -46,7 +46,7 @@ def edge_list(file: str, text: str, header: bool | None = None, matrix: bool | N
     name is the attribute `weight`. The first line may contain the column names (`source,target`) or the numbers of
     nodes and edges (`10 15`). The other arguments and the errors are those of `of_table`.
     """
-    rows = tables.rows(file, text, "|" if PIPES.match(text) else "", keep_empty=True)
+    rows = tables.rows(file, text, bool(PIPES.match(text)), keep_empty=True)
     return of_table(file, rows, header, matrix, is_konect=text.startswith("%"), bipartite=bool(BIPARTITE.match(text)))
 
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from fedsim.errors import InputError, quoted
 from fedsim.formats.spreadsheets import first_sheet
-from fedsim.formats.text import Row, decoded, separator, split_names
+from fedsim.formats.text import Row, decoded, separator_of_names, split_names
 from fedsim.topology.readers.listed import ListedGraph
 from fedsim.topology.readers.matrices import of_matrix
 from fedsim.topology.topology import as_number
@@ -54,7 +54,7 @@ def adjlist(file: str, data: bytes) -> ListedGraph:
     import networkx as nx
 
     lines = [line for line in decoded(data, file).split("\n") if line.strip() and not line.startswith("#")]
-    delimiter = separator(lines[:1000])
+    delimiter = separator_of_names(lines)
     tab_separated_lines = []
     for line in lines:
         names = [cell.removesuffix(":") for cell in split_names(line, delimiter)]  # `a: b c` equals `a b c`.

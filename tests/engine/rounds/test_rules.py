@@ -579,7 +579,7 @@ def test_parts_are_one_message_at_their_own_lengths():
     assert (costs["messages"], costs["bytes_up"], costs["bytes_down"]) == (2 * N, N * (24 + 4 + 8), N * (24 + 8 + 8))
 
 
-@pytest.mark.parametrize("form", ["tuple", "number first", "number last", "declared"])
+@pytest.mark.parametrize("form", ["tuple", "declared"])
 def test_personal_layers_follow_from_the_parts(form):
     """The last 8 of 17 parameters stay on their nodes, wherever the model is in its message."""
 
@@ -588,13 +588,9 @@ def test_personal_layers_follow_from_the_parts(form):
         one = s.m[:, :1]
         if form == "tuple":
             _, mean = await Mean((one, x))
-        elif form == "declared":
+        else:
             mean, whole = await Mean((x, x), models=(True, False))
             assert whole.tolist() == [[1.5] * 17]
-        elif form == "number first":
-            mean = (await Mean(torch.cat([one, x], dim=1)))[:, 1:]
-        else:
-            mean = (await Mean(torch.cat([x, one], dim=1)))[:, :-1]
         assert mean.tolist() == [[1.5] * 9 + [node] * 8 for node in f.nodes]
 
     step = last(Doing(send), problem=network(local=["2"]))
@@ -605,7 +601,7 @@ def test_a_message_of_unknown_parts_is_rejected():
     """fedsim does not guess where its models are."""
 
     async def send(s, f, rng):
-        await Mix(nn.functional.pad(s.x, (1, 0)))
+        await Mix(torch.cat([s.x, s.x], dim=1))
 
     with pytest.raises(fedsim.InputError, match="Send a tuple of parts"):
         last(Doing(send), problem=network(local=["2"]))

@@ -178,7 +178,7 @@ FORMS = {
     # Compressed.
     "packed.csv.zip": zipped(edges_csv=text(pairs(","))),
     "packed.txt.xz": lzma.compress(text(pairs())),
-    "really-packed.txt": bz2.compress(text(pairs())),
+    "packed.txt.bz2": bz2.compress(text(pairs())),
 }  # fmt: skip
 
 
