@@ -165,11 +165,15 @@ def separator(lines: Sequence[str], marks: str = SEPARATORS) -> str | None:
     """
     scores = dict[str, float]()
     n_regular_top_lines = dict[str, int]()
+    most_lines = 0
     for mark in marks:
         counts = [line.count(mark) for line in lines]
         n_lines_by_count = Counter(filter(None, counts))
         if not n_lines_by_count or 2 * n_lines_by_count.total() < len(lines):
             continue
+        if mark == "," and n_lines_by_count.total() < most_lines:  # These are decimal commas.
+            continue
+        most_lines = max(most_lines, n_lines_by_count.total())
         n_regular, usual_count = max((n_lines, count) for count, n_lines in n_lines_by_count.items())
         # The first line counts twice, because column names rarely contain separators.
         scores[mark] = (n_regular + (counts[0] == usual_count)) / len(lines)
