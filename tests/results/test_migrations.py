@@ -1,0 +1,121 @@
+"""Stored results are converted in one place, while they are read."""
+
+import json
+import re
+import shutil
+
+import pytest
+from support.formats import unpack
+from support.runs import interrupted_run
+
+import fedsim
+from fedsim.report.page import write
+from fedsim.results.folder import RunFolder, write_facts
+from fedsim.results.migrations import FORMAT, to_1
+from fedsim.topology.rates import build as rates
+from fedsim.topology.rates import cache
+
+
+@pytest.mark.parametrize(("version", "name"), [("0.1.0", "study"), ("0.7.0", "tuned"), ("0.14.0", "tuned")])
+def test_a_read_only_folder_opens_and_stays_unchanged(version, name, tmp_path):
+    """Permissions do not bind root, so the contents and the times of all files are compared, too."""
+    folder = unpack(f"{version}/{name}", tmp_path / name)
+    paths = [folder, *folder.rglob("*")]
+
+    def snapshot():
+        return {path: (path.stat().st_mtime_ns, path.is_file() and path.read_bytes()) for path in folder.rglob("*")}
+
+    before = snapshot()
+    for path in paths:
+        path.chmod(0o555 if path.is_dir() else 0o444)
+    try:
+        study = fedsim.load(folder)
+        assert {run.facts["format"] for run in study.cells} == {study.facts["format"]} == {FORMAT}
+        assert len(study.metrics) > len(fedsim.compare(folder)) > 0
+        write(folder, tmp_path / "page.html")
+        assert snapshot() == before
+    finally:
+        for path in paths:
+            path.chmod(0o755)
+
+
+def with_later_format(file):
+    if file.name in ("run.json", "study.json"):
+        write_facts(file, json.loads(file.read_text()) | {"format": FORMAT + 1})
+    elif file.name == "trials.jsonl":
+        trial = RunFolder(fedsim.load(file.parent).runs[0].folder)
+        trial.write_run(trial.read_run() | {"format": FORMAT + 1})
+    else:
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"format": FORMAT + 1}))
+
+
+@pytest.mark.parametrize(
+    ("stored", "file", "use"),
+    [
+        ("killed", "run.json", fedsim.resume),
+        ("interrupted/rounds", "checkpoint/manifest.json", fedsim.resume),
+        ("study", "study.json", fedsim.compare),
+        ("tuned", "tuning/trials.jsonl", lambda folder: fedsim.load(folder).tuning.runs[0].facts),
+        ("fitted/linear", "preparation.json", lambda folder: fedsim.load(folder).coefficients()),
+    ],
+)
+def test_a_later_format_is_refused(stored, file, use, tmp_path):
+    """Its entries may have another meaning."""
+    folder = unpack(f"0.14.0/{stored}", tmp_path / "stored")
+    with_later_format(folder / file)
+    with pytest.raises(fedsim.InputError, match="Update fedsim"):
+        use(folder)
+
+
+@pytest.fixture
+def changed_default(monkeypatch):
+    """Pretend that the key `algorithm.gamma` had the default 0.25 in the format 0."""
+
+    def with_defaults(sections, base):
+        return sections | {"algorithm": {"gamma": 0.25} | sections["algorithm"]}
+
+    monkeypatch.setattr(to_1, "with_defaults", with_defaults)
+
+
+@pytest.mark.usefixtures("changed_default")
+def test_a_stored_scenario_keeps_its_defaults_but_a_copy_does_not(tmp_path):
+    """This also holds after the run has written its facts again, in the present format."""
+    folder = unpack("0.14.0/interrupted/channel", tmp_path / "old")
+    file = folder / "scenario.yaml"
+    assert fedsim.resume(folder).facts["scenario_format"] == 0
+    file.write_text(re.sub(r"\n  gamma: .*", "", file.read_text()))
+    assert fedsim.run(file, folder=tmp_path / "again").facts["parameters"]["gamma"] == 0.25
+    copy = shutil.copy(file, tmp_path / "scenario.yaml")
+    assert fedsim.run(copy, folder=tmp_path / "copy").facts["parameters"]["gamma"] != 0.25
+
+
+GRAPH = {"kind": "random_geometric", "n": 8, "radius": 0.7, "seed": 3}
+COMMON = {"topology": GRAPH, "problem": {"kind": "quadratic", "dim": 3}, "schedule": {"horizon": 8}}
+COMMON |= {"record": {"every": 2}, "checkpoint": {"every": 3}}
+WITH_SOLVERS = {
+    "sdp rates": {"algorithm": {"kind": "dadao"}, "rates": {"kind": "sdp"}},
+    "scaled rates": {"algorithm": {"kind": "dadao"}},
+    "weights": {"algorithm": {"kind": "nids", "eta": 0.05}, "mixing": {"kind": "sdp"}},
+    "matcha": {"algorithm": {"kind": "dgd", "eta": 0.05}, "mixing": {"kind": "matcha"}},
+    "mailboxes": {"algorithm": {"kind": "swift", "eta": 0.05}, "mixing": {"kind": "fastest_mixing"}},
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", WITH_SOLVERS)
+def test_a_run_resumes_with_the_results_of_its_solvers(name, tmp_path, monkeypatch):
+    """Another processor gives other last digits, which the solvers here imitate."""
+    scenario = COMMON | WITH_SOLVERS[name]
+    whole = fedsim.run(scenario, folder=tmp_path / "whole")
+    interrupted_run(scenario, at=4, folder=tmp_path / "cut")
+
+    theory, load = rates.Rates.theory, cache.load
+
+    def other_digits(*key):
+        return {name: array * (1 + 1e-11) if array.dtype.kind == "f" else array for name, array in load(*key).items()}
+
+    monkeypatch.setattr(rates.Rates, "theory", lambda self: theory(self).scaled(1 + 1e-11))
+    monkeypatch.setattr(cache, "load", other_digits)
+    assert fedsim.resume(tmp_path / "cut").digest == whole.digest
+    assert fedsim.run(scenario, folder=tmp_path / "new").digest != whole.digest
+    assert fedsim.resume(tmp_path / "cut", overrides=["schedule.horizon=10"]).status == "finished"
