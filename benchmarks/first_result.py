@@ -165,10 +165,10 @@ def follow_advice(name: str, method: str) -> str:
     is_private = "privacy" in scenario
     table.to_csv("table.csv", index=False)
     Path("first.yaml").write_text(json.dumps(scenario), encoding="utf-8")
-    texts = table.drop(columns=label).select_dtypes(exclude="number")
+    texts = table.select_dtypes(exclude="number")
     ranges = {column: sorted(map(str, texts[column].dropna().unique())) for column in texts} | RANGES.get(name, {})
 
-    count, output = paste_commands(MOST_COMMANDS, ranges)
+    count, _ = paste_commands(MOST_COMMANDS, ranges)
     metric = "test_loss" if kind == "ridge" else "test_accuracy"
     value = fedsim.load(str(count)).runs[0].last(metric) if Path(str(count), "run.json").exists() else math.nan
     target = reference(table, kind, label, is_constant=is_private)
@@ -177,7 +177,7 @@ def follow_advice(name: str, method: str) -> str:
         value *= ((high - low) / 2) ** 2  # The ranges map the target to [-1, 1].
     slack = -1 if is_private else 1
     is_useful = value <= (1 + 0.1 * slack) * target if kind == "ridge" else value >= target - 0.02 * slack
-    verdict = "useful" if is_useful and "epsilon does not cover" not in output else "MISSED"
+    verdict = "useful" if is_useful else "MISSED"
     rival = "a constant" if is_private else "scikit-learn"
     return f"{name:<19}{method:<13}{count} commands, {metric} {value:.4g}, {rival} {target:.4g}: {verdict}"
 

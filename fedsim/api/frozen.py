@@ -7,8 +7,6 @@ from dataclasses import MISSING, fields
 from typing import Any, TypeVar
 
 T = TypeVar("T")
-# The metadata of a new field of a released class. With its default, it stays out of the hashes in a run's folder.
-ADDED_LATER = {"added_later": True}
 
 
 def with_fields(value: T, /, **changes: Any) -> T:

@@ -58,7 +58,8 @@ def export(
     """Write the state_dict of a trained network to a file. For other problems, write the vector x.
 
     If the classes have names, FILE.classes.json lists them in the order of the outputs. For tables and arrays,
-    FILE.preparation.json has the columns, the categories and the scaling.
+    FILE.preparation.json has the columns, the categories and the scaling. For a private run, FILE.privacy.json has the
+    guarantee, the settings and the costs.
     """
     import torch
 
@@ -96,6 +97,19 @@ def export(
             classes_file.write_text(json.dumps(classes, ensure_ascii=False), encoding="utf-8")
         print(f"{len(classes)} classes: {classes_file}")
     _export_preparation(run, file.with_name(f"{file.name}.preparation.json"))
+    _export_guarantee(run, file.with_name(f"{file.name}.privacy.json"))
+
+
+def _export_guarantee(run: Result, file: Path) -> None:
+    from fedsim.results.folder import to_json
+    from fedsim.results.protected import covered_facts
+
+    with writing(file):
+        file.unlink(missing_ok=True)  # That of an earlier export would not belong to the new model.
+        if "privacy" in run.facts:
+            facts = covered_facts(run)
+            file.write_text(f"{to_json(facts)}\n", encoding="utf-8")
+            print(f"{facts['statement'][0]}: {file}")
 
 
 def _export_preparation(run: Result, file: Path) -> None:

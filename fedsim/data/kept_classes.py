@@ -51,7 +51,12 @@ def with_classes(data: Data, labels: Sequence[int | float | str]) -> Data:
             label_values=None,
             has_ignored_class=data.has_ignored_class and data.classes[-1] in names,
             places=places if table.places is None else np.where(table.places >= 0, places[table.places], -1),
-            removed={**table.removed, **removed_by("data.keep_classes", table.columns, places)},
+            has_listed_classes=True,
+            removed={
+                **table.removed,
+                "data.keep_classes": {},
+                **removed_by("data.keep_classes", table.columns, places),
+            },
             own_tests=[places[own][places[own] >= 0] for own in table.own_tests],
             own_validation=[places[own][places[own] >= 0] for own in table.own_validation],
         )

@@ -36,6 +36,7 @@ class Synthetic(Source):
         seed: random seed of the data (default: the seed of the scenario).
     """
 
+    _is_public: ClassVar[bool] = True
     samples: Count = 100
     dim: Count = 10
     seed: Seed | None = None
@@ -188,6 +189,7 @@ class TeacherNetwork(Source):
         seed: random seed of the data. It does not depend on the seed of the scenario.
     """
 
+    _is_public: ClassVar[bool] = True
     kind: ClassVar[str] = "teacher_network"
 
     records: Annotated[int, Ge(2)] = 25_000
@@ -307,6 +309,7 @@ class SyntheticLasso(Source):
     specification.
     """
 
+    _is_public: ClassVar[bool] = True
     kind: ClassVar[str] = "synthetic_lasso"
 
     def read(self, around: LoadContext) -> Data:

@@ -111,6 +111,7 @@ class PythonDocs(Text):
     The text comes from the running Python, and differs slightly between versions.
     """
 
+    _is_public: ClassVar[bool] = True
     kind: ClassVar[str] = "python_docs"
 
     def sections(self, around: LoadContext) -> Mapping[str, str]:

@@ -90,7 +90,9 @@ def probe(start: tuple[str, ...]) -> int | None:
     return int(match[1]) if done.returncode == 0 and match else None
 
 
-def finished(line: Sequence[str], timeout: float | None = None) -> subprocess.CompletedProcess[str]:
+def finished(
+    line: Sequence[str], timeout: float | None = None, env: dict[str, str] | None = None
+) -> subprocess.CompletedProcess[str]:
     """Run a launcher until it ends. If waiting is interrupted, end the launcher and its processes, too.
 
     Raises:
@@ -98,7 +100,7 @@ def finished(line: Sequence[str], timeout: float | None = None) -> subprocess.Co
         OSError: it cannot be started.
     """
     pipe = subprocess.PIPE
-    with subprocess.Popen(line, stdout=pipe, stderr=pipe, text=True, encoding="utf-8") as launcher:
+    with subprocess.Popen(line, stdout=pipe, stderr=pipe, text=True, encoding="utf-8", env=env) as launcher:
         try:
             out, err = launcher.communicate(timeout=timeout)
         except BaseException:

@@ -11,7 +11,6 @@ from typing import Any
 from fedsim.errors import InputError, RunError
 from fedsim.privacy.ledger import FILE, SECURE_KEY, Entry, Ledger, read, without_incomplete_line
 from fedsim.privacy.sampled import Events, total_epsilon
-from fedsim.privacy.statement import PAIRWISE_NOISE_TEXT, SECURE_NOISE_TEXT, SEEDED_NOISE_TEXT
 
 SAME = ("unit", "relation", "delta")
 TRUSTS = ("central", "secagg", "pairwise", "local")  # from the weakest guarantee to the strongest
@@ -67,13 +66,12 @@ def composed(folders: Sequence[Path], further: Iterable[Path] = ()) -> dict[str,
             left_out.append(folder.name)
 
     epsilon = total_epsilon(_joint_events(ledgers), header["delta"], header["relation"])
-    is_seeded = any(entry.key != SECURE_KEY for _, entries in ledgers for entry in entries)
     conditions: dict[str, Any] = {
         "trust": min((header.get("trust", TRUSTS[0]) for header, _ in ledgers), key=TRUSTS.index),
-        "noise": SEEDED_NOISE_TEXT if is_seeded else SECURE_NOISE_TEXT,
+        "secure_noise": {entry.key for _, entries in ledgers for entry in entries} == {SECURE_KEY},
     }
     if colluding := [header["colluding"] for header, _ in ledgers if "colluding" in header]:
-        conditions |= {"colluding": min(colluding), "noise": PAIRWISE_NOISE_TEXT}
+        conditions["colluding"] = min(colluding)
     return {
         **conditions,
         **({"left_out": left_out} if left_out else {}),

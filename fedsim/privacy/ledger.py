@@ -342,9 +342,7 @@ class Ledger:
         """Write the first line of a new ledger."""
         self._append(json.dumps(header) + "\n", durable=True)
 
-    def merge(
-        self, text: str, least: int = 0, seal: bytes = b"", reached: int | None = None, key: str | None = None
-    ) -> None:
+    def merge(self, text: str, least: int = 0, seal: bytes = b"", reached: int | None = None) -> None:
         """Load the releases of a run before its interruption. All of them use the budget.
 
         Args:
@@ -353,7 +351,6 @@ class Ledger:
             seal: the SHA-256 of these `least` releases, as stored in the checkpoint.
             reached: number of releases that the run does not repeat, by default `least`. It is less than `least` if the
                 checkpoint was saved while the run was still repeating releases after an earlier interruption.
-            key: that of the present noise. Releases with another one are never repeated, so they count at once.
 
         Raises:
             RunError: releases are missing or different, or a line is invalid.
@@ -368,8 +365,6 @@ class Ledger:
             reached = len(entries)
         elif reached is None:
             reached = least
-        if key is not None:
-            reached = max([reached, *(number for number, entry in enumerate(entries, start=1) if entry.key != key)])
 
         for index, entry in enumerate(entries):
             if index == reached:

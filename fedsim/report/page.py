@@ -17,7 +17,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from fedsim.columns import column_of
 from fedsim.errors import InputError
 from fedsim.files import writing
-from fedsim.report import comparison, pictures, reproduce, runs, sources, sweeps
+from fedsim.report import comparison, pictures, protected, reproduce, runs, sources, sweeps
 from fedsim.report.data import page_data
 from fedsim.report.parts import Table
 from fedsim.report.runs import all_finished, subject
@@ -32,17 +32,21 @@ from fedsim.results.comparison.tables import spread_text
 from fedsim.results.folder import PAGE, write_whole
 from fedsim.results.labels import Labels, labelled
 from fedsim.results.ownership import refuse_unsafe_folder
+from fedsim.results.protected import protects
 from fedsim.results.result import Result, StudyResult, load, with_runs
 
 FILE = PAGE
 
 
-def write(folder: str | Path, out: str | Path | None = None, labels: Labels | None = None) -> Path:
+def write(
+    folder: str | Path, out: str | Path | None = None, labels: Labels | None = None, metrics: bool = False
+) -> Path:
     """Write a report of the results of `fedsim run` or `fedsim sweep`. The runs need not be finished.
 
     Args:
         out: the file (default `report.html` in the folder).
         labels: other names for variants, as in `plot`.
+        metrics: whether the page of a run that protects its data has the exact metrics, and so is not private.
 
     Returns:
         The path of the report.
@@ -54,16 +58,19 @@ def write(folder: str | Path, out: str | Path | None = None, labels: Labels | No
     if out is None:
         refuse_unsafe_folder(result.folder)
     file = Path(out) if out else result.folder / FILE
-    text = html(result, labels)
+    text = html(result, labels, metrics)
     with writing(file):
         file.parent.mkdir(parents=True, exist_ok=True)
         write_whole(file, text)
     return file
 
 
-def html(result: Result | StudyResult, labels: Labels | None = None) -> str:
+def html(result: Result | StudyResult, labels: Labels | None = None, metrics: bool = False) -> str:
     """Return the page. It does not depend on the date or the machine, so equal folders give equal pages."""
-    study_answer = answer(labelled([with_runs(result)], labels)[0])
+    result = labelled([with_runs(result)], labels)[0]
+    if protects(result) and not metrics:
+        return _templates().get_template("protected.html").render(**protected.contents(result)) + "\n"
+    study_answer = answer(result)
     return page_of(live_data(study_answer, details_of(study_answer)))
 
 
@@ -128,6 +135,7 @@ def live_data(study_answer: Answer, details: str) -> dict[str, Any]:
         claim=claim_of(result),
         standing="" if has_ended else status_sentence,
         subject=subject(all_runs),
+        reveals_records=protects(result),
     )
 
     # Several panels get an overview, with the answer of each variant in all of them.
@@ -182,7 +190,7 @@ def contents(study_answer: Answer, with_figures: bool = True) -> dict[str, Any]:
         "axes": sweeps.axes(swept) if swept else None,  # the swept values
         "left_out": sweeps.left_out(result),  # the methods that do not apply
         "unfinished_cells": tuning and runs.not_finished(tuning.runs, "Tuning runs that did not finish"),
-        "settings": runs.settings(first_runs),
+        "settings": runs.settings({name: run.settings for name, run in first_runs.items()}),
         "graphs": graphs,
         "graph_notes": graph_notes,
         "partitions": pictures.partitions(first_runs),

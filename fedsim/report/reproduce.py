@@ -144,20 +144,15 @@ def _notes(runs: list[Result]) -> list[str]:
             "The folders of the runs contain all of them."
         )
     file_names = sorted({name for run in runs for key in ("files", "node_files") for name in run.facts.get(key, {})})
-    if file_names:
+    is_protected = any(run.facts.get("protects") for run in runs)
+    if file_names and not is_protected:
         folders = ", ".join(dict.fromkeys(run.facts["base"] for run in runs))
         notes.append(
             f"The scenarios refer to files in {folders}: {', '.join(file_names)}. To share the results, send these"
             " files, too. Put them into a folder above the copied results, or next to a scenario copied from this page."
         )
-    if any(map(_has_unseeded_noise, runs)):
+    if is_protected:
         notes.append(
             "The privacy noise came from the operating system's entropy. Private runs cannot be reproduced bit for bit."
         )
     return notes
-
-
-def _has_unseeded_noise(run: Result) -> bool:
-    """Return whether `run.json` says that the privacy noise of a run came from the operating system."""
-    privacy = run.facts.get("privacy") or {}
-    return privacy.get("noise", "").startswith("from the operating")

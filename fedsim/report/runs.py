@@ -191,9 +191,9 @@ def _constants_table(columns: list[tuple[str, list[dict[str, Any]]]]) -> Table:
     return Table(caption, ["constant", *titles, "formula"], rows, text_columns=("formula",))
 
 
-def settings(runs: dict[str, Result]) -> list[Table]:
+def settings(sections: dict[str, dict[str, Any]]) -> list[Table]:
     """Return a table of the settings that all variants share, and one of those in which they differ."""
-    by_variant = {name: _shown_settings(run.settings) for name, run in runs.items()}
+    by_variant = {name: _shown_settings(of_variant) for name, of_variant in sections.items()}
     shared_rows = []
     differing_keys = []
     for key in dict.fromkeys(chain.from_iterable(by_variant.values())):
@@ -203,7 +203,7 @@ def settings(runs: dict[str, Result]) -> list[Table]:
         elif values[0] is not None:
             shared_rows.append([key, setting_text(values[0])])
 
-    caption = "Settings of all runs" if len(runs) > 1 else "Settings"
+    caption = "Settings of all runs" if len(sections) > 1 else "Settings"
     tables = [Table(caption, ["key", "value"], shared_rows, prose=True)]
     if differing_keys:
         rows = [[name, *(setting_text(flat.get(key)) for key in differing_keys)] for name, flat in by_variant.items()]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.columns import rounded_up, with_guarantee_kept
 from fedsim.errors import few
 from fedsim.privacy.statement import MEANING as RELATIONS
-from fedsim.privacy.statement import pairwise_protection, weakest_assumptions
+from fedsim.privacy.statement import SIMULATION, pairwise_protection, weakest_assumptions
 from fedsim.report.parts import Table, setting_text, text_of
 from fedsim.report.runs import first_run_by_variant
 from fedsim.results.labels import published_name
@@ -129,6 +129,8 @@ def privacy(result: Result | StudyResult) -> tuple[list[str], list[Table]]:
     if not private_runs:
         return [], []
     lines = _total_privacy_lines(result.facts.get("privacy") or {})
+    if simulated := [name for name, run in private_runs.items() if not run.facts.get("protects")]:
+        lines.append(f"{few(simulated)}: {SIMULATION}.")
     sizes_of_coalitions = {run.facts["privacy"].get("colluding") for run in private_runs.values()} - {None}
     for colluding in sorted(sizes_of_coalitions):
         lines.append(f"With colluding: {colluding}, pairwise noise {pairwise_protection(colluding)}.")
@@ -167,7 +169,7 @@ def _total_privacy_lines(total: dict[str, Any]) -> list[str]:
     text = f"{spent}, {neighbour_clause}."
     if "colluding" in total:
         text += f" Among them, {weakest_assumptions(total)}."
-    elif "trust" in total:
+    else:
         text += f" Their weakest trust is {total['trust']}."
     n_unprotected = total["unprotected_runs"]
     if n_unprotected:
@@ -177,6 +179,8 @@ def _total_privacy_lines(total: dict[str, Any]) -> list[str]:
 
 def _privacy_text(key: str, value: Any) -> str:
     """Return the text of a cell in the table of guarantees. `key` names its row, such as "epsilon" or "delta"."""
+    if key == "caveats":
+        return ". ".join(value or ()) or text_of(None)
     is_set_by_user = key in ("delta", "budget")
     if is_set_by_user:
         return setting_text(value)  # without rounding
@@ -201,7 +205,8 @@ def _privacy_table(run_by_variant: dict[str, Result]) -> Table:
         "multipliers": "noise multipliers",
         "accountant": "accountant",
         "calibration": "calibration",
-        "noise": "noise",
+        "secure_noise": "secure noise",
+        "caveats": "caveats",
         "refused": "refused",
     }
     facts_by_variant = {name: run.facts["privacy"] for name, run in run_by_variant.items()}

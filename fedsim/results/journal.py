@@ -15,6 +15,7 @@ from fedsim.errors import InputError
 from fedsim.files import unwritable
 from fedsim.results.folder import RUN, RunFolder
 from fedsim.results.note_codes import with_note_codes
+from fedsim.results.protected import close_to_others
 from fedsim.results.recorder import Recorder, metrics_hash, read_metrics
 from fedsim.system.locks import holding
 
@@ -51,6 +52,8 @@ class Journal:
         """Create and lock the folder of a run. For a new run, write `scenario.yaml` and `run.json`."""
         self._input_hashes = {"scenario": scenario.digest(), **inputs}
         self._files = _create_folder(root)
+        if scenario.protects:
+            close_to_others(root)
         self._ended = False
         self._status_lock = threading.Lock()
         self._recorder: Recorder | None = None

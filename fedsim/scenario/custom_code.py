@@ -1,7 +1,7 @@
 """Lists the custom code of a scenario, in whichever form a user has passed it.
 
 A section is plain data, plain data with objects in it, or an object. Its code is a text such as `file.py:name`, or a
-function, class or object. The keys of sweeps, restarts, `resume` and the seed of private noise all read `code_in`.
+function, class or object. The keys of sweeps, restarts and `resume` all read `code_in`.
 
 A stored scenario has a name with a hash in place of each object. This hash is no setting: a resumed run gives the
 stored name to the object that the script passes for the same key, and compares the objects by other means.

@@ -24,7 +24,6 @@ from numpy.typing import NDArray
 from scipy import sparse
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
-from fedsim.api.frozen import ADDED_LATER
 from fedsim.api.problem import Problem
 from fedsim.components import user_code
 from fedsim.components.reads import LOG, Read, is_module_of_user, own_attributes, reads
@@ -107,12 +106,6 @@ def snapshot(value: Any, base: Path, earlier: Snapshot | None = None) -> Snapsho
             readings[id(whole)] = reading = (earlier or {}).get(id(whole)) or _read(whole, base)
             objects += reading.parts
     return readings
-
-
-def of_functions(whole: Snapshot) -> Snapshot:
-    """Return the part of a snapshot with its functions and all that they read."""
-    functions = [each.whole for each in whole.values() if type(each.whole) is FunctionType]
-    return snapshot(functions, Path(), whole)
 
 
 def _read(whole: Any, base: Path) -> _Reading:
@@ -216,7 +209,6 @@ def _of_function(function: FunctionType) -> Sequence[Any]:
         uses = []
     else:
         return [function.__qualname__]
-    # The noise of released runs depends on the order of the constants, and on there being nothing else after them.
     around = [read.whole for read in uses if read.scope == "global"]
     around += [cell.cell_contents for cell in function.__closure__ or () if cell != _EMPTY_CELL]
     values = [value for value in around if _is_constant(value)]
@@ -259,14 +251,12 @@ def _of_class(cls: type) -> Sequence[Any]:
 def _settings(value: Any) -> dict[str, Any]:
     """Return the attributes of an object that are no caches. Of a library's object, only its arguments are known."""
     cls = type(value)
-    later = [field for field in fields(cls) if field.metadata == ADDED_LATER] if is_dataclass(cls) else []
-    unset = {field.name for field in later if getattr(value, field.name) == field.default}
     if is_dataclass(cls) and not is_user_module(cls.__module__):
         names = [field.name for field in fields(cls) if field.init and field.metadata != PROVENANCE]
-        return {name: getattr(value, name) for name in names if name not in unset}
+        return {name: getattr(value, name) for name in names}
     state: Any = object.__getstate__(value)  # a pair if there are slots
     in_dict, in_slots = state if isinstance(state, tuple) else (state, {})
-    ignored = unset | {name for base, names in _NO_SETTINGS.items() if isinstance(value, base) for name in names}
+    ignored = {name for base, names in _NO_SETTINGS.items() if isinstance(value, base) for name in names}
     attributes = {
         name: attribute
         for name, attribute in ((in_dict or {}) | in_slots).items()

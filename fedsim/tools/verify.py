@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -14,12 +16,16 @@ from fedsim.errors import InputError
 from fedsim.parallel.detect import launcher_sizes
 from fedsim.parallel.launchers import command, finished
 from fedsim.parallel.signals import stopped_on_sigterm
+from fedsim.scenario.own_data import VERIFYING
 
 if TYPE_CHECKING:
     import pandas as pd
 
+    from fedsim.scenario.scenario import Scenario
+
 KINDS = ("local", "mpi", "torch")
 NOT_COMPARED = ("wall_seconds",)
+SEEDED = "secure noise cannot be repeated, so verify compares runs with seeded noise, and writes no model of them"
 
 
 @dataclass(frozen=True)
@@ -90,8 +96,11 @@ def verify(
             process itself belongs to a job.
     """
     launchers = parse(on)
-    _refuse_unverifiable(scenario, overrides, short)
+    runs = _verifiable_runs(scenario, overrides, short)
     arguments = [str(scenario), *overrides, *(["--short"] if short else [])]
+    if any(run.protects for run in runs):
+        print(f"fedsim: note: {SEEDED}", file=sys.stderr)
+        arguments.append("checkpoint={minutes: 0}")
     outcomes: list[Outcome] = []
     with tempfile.TemporaryDirectory(prefix="fedsim-verify-") as scratch:
         for number, launcher in enumerate(launchers):
@@ -128,8 +137,8 @@ def as_json(outcomes: Sequence[Outcome]) -> dict[str, Any]:
     }
 
 
-def _refuse_unverifiable(scenario: Path, overrides: Sequence[str], short: bool) -> None:
-    """Raise an InputError if this process belongs to a job, or if the runs cannot be equal bit for bit."""
+def _verifiable_runs(scenario: Path, overrides: Sequence[str], short: bool) -> Sequence[Scenario]:
+    """Return the runs. Raise an InputError if this process belongs to a job, or if they cannot be equal bit for bit."""
     from fedsim.results.saved_scenarios import load_scenario
 
     enclosing_launchers = launcher_sizes()
@@ -137,7 +146,8 @@ def _refuse_unverifiable(scenario: Path, overrides: Sequence[str], short: bool) 
         raise InputError(
             f"verify starts jobs itself. Run it without {'torchrun' if 'torch' in enclosing_launchers else 'mpirun'}"
         )
-    for run in load_scenario(scenario, overrides=overrides, short=short).runs:
+    runs = load_scenario(scenario, overrides=overrides, short=short).runs
+    for run in runs:
         if run.schedule.get("kind") == "live":
             raise InputError(
                 "verify compares results bit for bit, and every run in real time is different. Use `fedsim replay RUN`"
@@ -147,13 +157,14 @@ def _refuse_unverifiable(scenario: Path, overrides: Sequence[str], short: bool) 
                 f"verify compares results bit for bit, which engine.device: {run.engine['device']} "
                 "does not guarantee. Use engine.device=cpu, or compare two runs with `fedsim compare`"
             )
+    return runs
 
 
 def _run_job(launcher: Launcher, arguments: Sequence[str], folder: Path) -> str | None:
     """Run the scenario into a folder. Return the reason if it fails, or None."""
     command_line = [*command(launcher.kind, launcher.size), "-m", "fedsim", "run", *arguments]
     with stopped_on_sigterm("stopped by a signal, together with the active job"):
-        process = finished([*command_line, "--folder", str(folder), "--json"])
+        process = finished([*command_line, "--folder", str(folder), "--json"], env=os.environ | {VERIFYING: "1"})
     if process.returncode == 0:
         return None
     return f"the job ended with {process.returncode}: {_error_summary(process.stderr)}"

@@ -194,7 +194,7 @@ def test_settings_that_do_not_fit_are_errors(keys, words):
 
 
 @pytest.mark.slow
-def test_a_changed_file_changes_the_noise_and_stops_all_reuse():
+def test_a_changed_file_stops_all_reuse():
     """Another name of the same file changes nothing."""
     problem = on("multinomial", NPZ)
     run(problem, checkpoint={"every": 2}, folder="saved")
@@ -207,7 +207,7 @@ def test_a_changed_file_changes_the_noise_and_stops_all_reuse():
     assert run(on("multinomial", NPZ | {"file": "./{node}.npz"}) | PRIVATE).metrics["loss"].iloc[-1] == loss
     np.savez("3.npz", X=arrays(3)[0] + 1e-9, y=arrays(3)[1])
     new_loss, new_digest = loss_and_sweep()
-    assert abs(new_loss - loss) > 1e-6
+    assert new_loss != loss
     assert new_digest != digest
     with pytest.raises(InputError, match=r"3\.npz changed since the run started"):
         fedsim.resume("saved", overrides={"schedule.horizon": 6})

@@ -7,7 +7,7 @@ import torch
 from support.runs import prepared_run
 
 import fedsim
-from fedsim.problems.build import OnArrays, build, notes_on_uncovered_preparation
+from fedsim.problems.build import OnArrays, build, uncovered_preparation
 from fedsim.tools.audit.audit import audit
 
 RANGES = {"age": [20, 60], "ward": ["west", "east", "north"], "code": ["7", "9"], "cost": [100, 300]}
@@ -27,7 +27,7 @@ def test_ranges_clip_scale_fill_and_encode(tmp_path):
     assert problem.data.features.tolist() == problem.data.held_out.features.tolist() == expected
     assert problem.data.labels.tolist() == [-0.5, 1, 0, -1]
     assert problem.data.held_out.labels.tolist() == [-0.5, 2, 0, -2]
-    assert not notes_on_uncovered_preparation(problem)
+    assert not uncovered_preparation(problem)
     assert any("also has 'south'" in note for note in problem.notes)
     assert len(ridge(tmp_path, ranges=RANGES, missing="drop").data) == 2
 
@@ -66,17 +66,17 @@ def test_unsuitable_ranges_are_errors(tmp_path, entry, message):
         ridge(tmp_path, ranges=RANGES | entry, missing="mean")
 
 
-def test_one_note_lists_all_statistics(tmp_path):
+def test_the_preparation_lists_all_statistics(tmp_path):
     """Each step that lets records affect each other is named."""
     problem = ridge(tmp_path, missing="mean", normalise="columns", target="max", constant="drop")
-    (note,) = notes_on_uncovered_preparation(problem)
+    steps = "; ".join(uncovered_preparation(problem))
     for step in ("categories of 'ward'", "missing: mean", "normalise: columns", "target: max", "constant: drop"):
-        assert step in note
+        assert step in steps
 
 
 @pytest.mark.slow
-def test_run_and_audit_report_statistics_of_arrays():
-    """The note comes from the data, and not from the keys of a file."""
+def test_check_and_audit_refuse_statistics_of_arrays():
+    """The error comes from the data, and not from the keys of a file."""
     data = np.random.default_rng(0).normal(size=(20, 2)), np.arange(20) % 2, {"normalise": "columns"}
     scenario = {
         "topology": {"kind": "server", "n": 2},
@@ -85,8 +85,9 @@ def test_run_and_audit_report_statistics_of_arrays():
         "privacy": {"epsilon": 1, "delta": 1e-5},
         "schedule": {"horizon": 2},
     }
-    (note,) = [note for note in fedsim.check(scenario)[0]["warnings"] if "not cover data.normalise" in note]
-    assert note in audit(prepared_run(scenario), trials=50).text()
+    with pytest.raises(fedsim.InputError, match=r"through data\.normalise"):
+        fedsim.check(scenario)
+    assert "epsilon does not cover data.normalise" in audit(prepared_run(scenario), trials=50).broken
 
 
 def test_a_site_without_complete_records_is_named(tmp_path):

@@ -2,6 +2,7 @@
 
 import json
 
+import numpy as np
 import pytest
 from support.launching import launch, needs_mpi
 from support.private_cases import LOGISTIC, scenario
@@ -9,6 +10,7 @@ from support.studies import CLIPPED
 
 import fedsim
 from fedsim.privacy.ledger import FILE
+from fedsim.tools.audit.audit import audit_run
 
 
 @needs_mpi
@@ -24,3 +26,32 @@ def test_secrets_of_the_system_are_the_same_on_all_ranks(tmp_path):
     assert result.status == "finished"
     assert result.metrics["consensus"].iloc[-1] < 1e-25
     assert len((result.folder / FILE).read_text().splitlines()) == 1 + 4 + 4
+
+
+@needs_mpi
+@pytest.mark.slow
+def test_secure_pairwise_noise_cancels_across_ranks_and_passes_the_audit(tmp_path):
+    """With negligible gradients and almost no excess, the mean has the noise of a trusted server."""
+    rng = np.random.default_rng(0)
+    np.savez(tmp_path / "t.npz", X=rng.normal(size=(80, 2000)), y=np.arange(80) % 2)
+    content = {
+        "topology": {"kind": "complete", "n": 4},
+        "problem": {"kind": "logistic", "data": {"kind": "npz", "file": "t.npz"}},
+        "algorithm": {"kind": "dp_gossip", "eta": 1.0, "clip_grad": 1.0},
+        "privacy": {
+            "multipliers": {"gradient": 5.0},
+            "delta": 1e-5,
+            "trust": "pairwise",
+            "colluding": 0,
+            "excess": 0.01,
+        },
+        "schedule": {"horizon": 1},
+        "record": {"metrics": ["loss"]},
+    }
+    (tmp_path / "s.yaml").write_text(json.dumps(content))
+    launched = launch("mpi", 2, "run", tmp_path / "s.yaml", "--folder", tmp_path / "out", "--no-plot", cwd=tmp_path)
+    assert launched.returncode == 0, launched.stderr
+    result = fedsim.load(tmp_path / "out")
+    assert result.facts["privacy"]["secure_noise"]
+    assert result.model().std() == pytest.approx(5.0 * 2 / 80, rel=0.1)
+    assert audit_run(result.folder, trials=2000).broken is None

@@ -230,7 +230,7 @@ fedsim.run(
 @needs_mpi
 @pytest.mark.parametrize("job", ["named", "requeued"])
 def test_the_records_and_objects_of_every_rank_count(tmp_path, job):
-    """Another record on rank 1 is an error. For another loss there, both ranks take a new seed."""
+    """Another record on rank 1 is an error. Another loss there gets a note, and the lost rounds count."""
     (tmp_path / "job.py").write_text(OWN_RECORDS)
     environment = os.environ | ({"FEDSIM_JOB": "pod"} if job == "named" else {})
     _, record, loss = (
@@ -242,5 +242,5 @@ def test_the_records_and_objects_of_every_rank_count(tmp_path, job):
     assert re.search(r"differs in problem\.clients|other objects \(data\)", record.stderr), record.stderr
     assert loss.returncode == 0, loss.stderr
     facts = fedsim.load(tmp_path / "out").facts
-    assert (facts["changed_inputs"], facts["change_of_inputs"]["lost_rounds"]) == (["problem.loss"], 2)
+    assert facts["changed_inputs"] == ["problem.loss"]
     assert (facts["privacy"]["releases"], fedsim.load(tmp_path / "out").last("round")) == (30, 28)

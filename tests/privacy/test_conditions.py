@@ -21,11 +21,11 @@ PRIVATE = {
 
 
 def test_a_study_states_its_weakest_trust_and_tables_that_of_each_variant(tmp_path):
-    """One run with seeded noise makes the total one for research only."""
+    """One run with seeded noise makes the total that of a simulation."""
     variants = {"server": {"privacy.secure_noise": True}, "alone": {"privacy.trust": "local"}}
     study = fedsim.run(PRIVATE, variants=variants, folder=tmp_path)
     text = " ".join(statement(study.facts))
-    for condition in ("one record is replaced", "not from the server (weakest trust: central)", "research only"):
+    for condition in ("one record is replaced", "not from the server (weakest trust: central)", "protects nobody"):
         assert condition in text
     assert "not covered" in text
 
@@ -38,14 +38,6 @@ def test_a_study_states_its_weakest_trust_and_tables_that_of_each_variant(tmp_pa
             )
     assert frames[0]["privacy_trust"].to_dict() == {"server": "central", "alone": "local"}
     assert ",1e-05,local" in written(frames[0], "csv")
-
-
-def test_the_total_of_an_earlier_version_claims_no_condition_that_it_lacks(tmp_path):
-    """The total of 0.12.0 had no trust and no noise."""
-    facts = fedsim.run(PRIVATE, seeds=2, privacy={"secure_noise": True, **PRIVATE["privacy"]}, folder=tmp_path).facts
-    assert "entropy" in statement(facts)[2]
-    earlier = {key: value for key, value in facts["privacy"].items() if key not in ("trust", "noise")}
-    assert statement({"privacy": earlier}) == [statement(facts)[0], statement(facts)[-1]]
 
 
 def test_the_total_covers_replaced_runs_and_names_those_of_another_kind(tmp_path):

@@ -141,7 +141,8 @@ def test_a_statistic_without_noise_separates_completely_or_not_at_all():
 
 def test_the_statement_names_who_is_trusted():
     """A run without privacy has none, and a study names its unprotected runs."""
-    facts = {"epsilon": 2.0, "delta": 1e-5, "unit": "record", "relation": "zero_out", "trust": "central", "noise": ""}
+    facts = {"epsilon": 2.0, "delta": 1e-5, "unit": "record", "relation": "zero_out", "trust": "central"}
+    facts["secure_noise"] = True
     assert statement({}) == []
     assert "but not from the server" in statement({"privacy": facts})[1]
     assert "including the server" in statement({"privacy": facts | {"trust": "local"}})[1]
@@ -152,4 +153,5 @@ def test_the_statement_names_who_is_trusted():
 def test_the_statement_rounds_epsilon_up():
     """A rounded epsilon never claims more privacy than the exact one."""
     study = {"runs": 3, "epsilon_of_private_runs": 10.0004, "delta": 1e-5, "unit": "record", "relation": "zero_out"}
+    study |= {"trust": "central", "secure_noise": True}
     assert "(10.01, 1e-05)-DP" in statement({"privacy": study})[0]

@@ -6,7 +6,11 @@ sensitivity: the largest change of a release that one record or one client can c
 
 import numpy as np
 import pytest
+from scipy.stats import kstest
 from support.private_cases import played, prepared
+
+from fedsim.engine.features.noise import Noise
+from fedsim.parallel.layout import Layout
 
 Z = 1e6
 RADIUS = 0.7
@@ -56,3 +60,18 @@ def test_local_steps_have_new_noise_of_the_right_size():
     assert noise.std() == pytest.approx(Z / (0.6 * RECORDS), rel=0.06)
     correlations = np.corrcoef(noise) - np.eye(len(noise))
     assert np.abs(correlations).max() < 0.8
+
+
+def test_secure_numbers_are_normal_and_each_edge_has_its_own():
+    """Both ends of an edge get the same ones, but another attempt does not."""
+    layout = Layout(prepared(SGD).topology)
+    noise, other = (Noise(layout, None, has_edges=True) for _ in range(2))
+    edges = noise.of_edges("a", 0, 20_000, np.arange(2))
+    assert (noise.of_edges("a", 0, 20_000, np.array([1])) == edges[1]).all()
+    further = [
+        source.of_edges(*place, 20_000, np.arange(1))
+        for source, *place in ((noise, "b", 0), (noise, "a", 1), (other, "a", 0))
+    ]
+    rows = np.vstack([edges, *further, noise.common_normal("a", 0, 20_000)])
+    assert min(kstest(row, "norm").pvalue for row in rows) > 1e-8
+    assert np.abs(np.corrcoef(rows) - np.eye(len(rows))).max() < 0.05

@@ -217,7 +217,7 @@ def test_the_largest_radius_is_counted(tmp_path):
 
 @pytest.mark.slow
 def test_the_guarantee_names_its_observers(tmp_path):
-    """Terminal and page state `colluding` and the simulation, and recommend no secure noise."""
+    """Terminal and page state `colluding` and the simulation."""
     variants = {"none": {"privacy.colluding": 0}, "one": {}, "local": {"privacy.trust": "local"}}
     study = fedsim.run(SMALL | {"variants": variants}, folder=tmp_path / "study")
     none, one, _ = study.runs
@@ -230,7 +230,7 @@ def test_the_guarantee_names_its_observers(tmp_path):
     texts += [str(privacy_in_report(result)) for result in (none, one)]
     assert "colluding: 0, pairwise noise protects from an outsider" in texts[3]
     assert "colluding: 1" in texts[4]
-    assert all("secrets of the edges are simulated" in text and "secure_noise" not in text for text in texts)
+    assert all("simulation that protects nobody" in text for text in texts)
 
 
 @pytest.mark.parametrize(
@@ -268,7 +268,6 @@ class Subclass(DPGossip):
     [
         ({"topology": {"kind": "server", "n": 6}, "algorithm": DP | {"kind": "dp_gd"}}, "only serves the built-in"),
         ({"algorithm": Subclass(eta=0.1, clip_grad=1)}, "only serves the built-in"),
-        ({"privacy": PAIRWISE | {"secure_noise": True}}, "privacy.secure_noise: the secrets"),
         ({"privacy": PAIRWISE | {"trust": "local", "excess": 1}}, "privacy.excess: has no effect"),
         ({"privacy": PAIRWISE | {"colluding": 6}}, "privacy.colluding: got 6 for 6 nodes"),
         ({"privacy": PAIRWISE | {"colluding": 2}}, "needs the full noise"),

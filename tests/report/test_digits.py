@@ -19,11 +19,11 @@ from fedsim.study.check import _guarantee_lines
 def test_epsilon_is_rounded_up(tmp_path):
     """No text or table claims more privacy than the run has. Exact values stay."""
     total = {"runs": 2, "epsilon_of_private_runs": 10.0004, "delta": 1e-5, "unprotected_runs": 0}
-    total |= {"unit": "record", "relation": "zero_out"}
+    total |= {"unit": "record", "relation": "zero_out", "trust": "central"}
     options = {"privacy": {"epsilon": 10.0004, "epsilon_server": 0.1}, "others": {"epsilon": 10.0004}}
     study = written_results.study(tmp_path, [("A", 0, [9, 1], options)], privacy=total)
     assert "(10.01, 1e-05)-DP" in sources._total_privacy_lines(total)[0]
-    assert [row[1] for row in sources._privacy_table({"A": study.runs[0]}).rows] == ["10.01", "0.1"]
+    assert [row[1] for row in sources._privacy_table({"A": study.runs[0]}).rows[:2]] == ["10.01", "0.1"]
     assert "| 10.1 |" in repr(study.compare(columns="epsilon"))
     assert "10.1" in str(fedsim.answer(study)).split()
     assert "epsilon 10.01;" in dict(_result_lines(study.runs[0]))["costs"]
@@ -44,7 +44,7 @@ def test_settings_keep_their_digits(tmp_path):
     study = written_results.study(tmp_path, [("A", 0, [9, 1])], sweep=grid)
     (study.runs[0].folder / "scenario.yaml").write_text("algorithm: {momentum: 0.99999}\n")
     choice = {"variant": "A", "cell": cell, "edges": [], "cells": 2, "value": 1, "failed": 0}
-    assert runs.settings({"A": study.runs[0]})[0].rows == [["algorithm.momentum", "0.99999"]]
+    assert runs.settings({"A": study.runs[0].settings})[0].rows == [["algorithm.momentum", "0.99999"]]
     assert sweeps.axes(study).rows[0][1] == "0.9, 0.99999"
     assert sweeps._choice_row(choice, "loss")[1] == "algorithm.momentum: 0.99999"
     assert swept_values_text(cell) == "momentum=0.99999"

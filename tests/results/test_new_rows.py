@@ -137,9 +137,9 @@ def test_only_the_written_file_has_the_spelling_of_a_class(keys, tmp_path):
 def test_a_covered_private_run_stores_no_spelling():
     """A single record could change it."""
     save(patients(seed=node).replace({"yes": "01", "no": "00"}) for node in range(4))
-    stored = json.loads(
-        (fedsim.run(scenario(ranges=RANGES, normalise="rows") | PRIVATE).folder / "preparation.json").read_text()
-    )
+    data = scenario(ranges=RANGES | {"ill": [0, 1]}, normalise="rows")
+    result = fedsim.run(data | PRIVATE, overrides=["privacy.secure_noise=true"])
+    stored = json.loads((result.folder / "preparation.json").read_text())
     assert (stored["decimal_mark"], stored["class_spellings"]) == ("", {})
 
 

@@ -145,12 +145,14 @@ def test_private_advice_covers_a_constant_column_and_missing_labels():
     table.loc[3, "price"] = table.loc[4, "age"] = np.nan
     table.to_csv("houses.csv", index=False)
     scenario = task("diff2_gd", horizon=100) | PRIVATE
-    advice = refusal(scenario).advice
+    error = refusal(scenario)
+    assert "remove the rows without a label" in str(error)
+    table.drop(index=3).to_csv("houses.csv", index=False)
+    advice = error.advice
     ranges = RANGES | {"year": [2000, 2030]}
     assert advice["problem.data.ranges"].keys() == ranges.keys()
     result = fedsim.run(scenario, overrides={**advice, "problem.data.ranges": ranges})
     assert result.last("loss") * 750**2 < table.price.var() / 5
-    assert "cover" not in str(result.facts["notes"])
 
 
 def test_keys_that_the_user_has_decided_get_no_advice():

@@ -30,7 +30,7 @@ RANGES = {"x0": [-4, 4], "x1": [-4, 4]}
 PRIVATE = {
     "topology": {"kind": "server", "n": 4},
     "algorithm": {"kind": "dp_gd", "eta": 0.1, "clip_grad": 1},
-    "privacy": {"epsilon": 3, "delta": 1e-5},
+    "privacy": {"epsilon": 3, "delta": 1e-5, "secure_noise": False},
 }
 
 

@@ -131,11 +131,9 @@ class Events:
             self.assert_result(run, is_edited=run.variant == "new")
 
     def noise(self):
-        runs = [fedsim.run(self.project.start(is_edited, private=True)).runs[0] for is_edited in (False, False, True)]
-        first, again, edited = (
-            json.loads((run.folder / "ledger.jsonl").read_text().split("\n")[1])["key"] for run in runs
-        )
-        assert first == again != edited
+        runs = [fedsim.run(self.project.start(private=True)).runs[0] for _ in range(2)]
+        first, again = (json.loads((run.folder / "ledger.jsonl").read_text().split("\n")[1])["key"] for run in runs)
+        assert first == again
 
     def noise_on_executor(self):
         self.executor(private=True)

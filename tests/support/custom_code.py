@@ -38,11 +38,11 @@ SQUARE = {"lower": [0, 0], "upper": [1, 1]}
 PRIVATE = {
     "topology": SERVER,
     "algorithm": {"kind": "dp_gd", "eta": 0.1, "clip_grad": 1},
-    "privacy": {"epsilon": 1, "delta": 1e-5},
+    "privacy": {"epsilon": 1, "delta": 1e-5, "secure_noise": False},
 }
 BY_USERS = PRIVATE | {  # needs no gradients of single records
     "algorithm": {"kind": "dp_fedavg", "eta": 0.1, "clip_model": 1.0, "client_rate": 1.0},
-    "privacy": {"epsilon": 1, "delta": 1e-5, "unit": "user"},
+    "privacy": {"epsilon": 1, "delta": 1e-5, "unit": "user", "secure_noise": False},
 }
 
 HEAD = """\

@@ -44,6 +44,6 @@ def trained(*arguments, horizon=4, folder=None, **keys):
 PRIVATE = {
     "topology": {"kind": "server", "n": 4},
     "algorithm": {"kind": "dp_gd", "eta": 0.1, "clip_grad": 1},
-    "privacy": {"epsilon": 2, "delta": 1e-5},
+    "privacy": {"epsilon": 2, "delta": 1e-5, "secure_noise": False},
 }
 RANGES = {"height": [1.5, 1.9], "age": [10, 100], "sex": ["M", "F"], "ward": ["west", "old", "east"]}

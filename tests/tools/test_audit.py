@@ -339,3 +339,14 @@ def test_the_command_audits_a_run_and_its_books(tmp_path):
     write_facts(folder / "run.json", facts)
     with pytest.raises(InputError, match="this run has no privacy guarantee"):
         CliRunner().invoke(app, ask, catch_exceptions=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_secure", [True, False])
+def test_the_audit_tests_the_generator_of_the_run(monkeypatch, is_secure):
+    """A fault of the secure generator only breaks a run that uses it."""
+    monkeypatch.setattr(
+        "fedsim.engine.features.noise.system_normal", lambda count: np.random.default_rng().normal(0, 0.5, count)
+    )
+    run = prepared({"kind": "dp_gd", "eta": 0.1, "clip_grad": 1}, privacy={"epsilon": 2, "secure_noise": is_secure})
+    assert ("times what is claimed" in str(audit(run, trials=400).broken)) == is_secure

@@ -141,3 +141,25 @@ def playing(place: str) -> list[str]:
         with contextlib.suppress(OSError):
             found.append((process / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace"))
     return [line for line in found if place in line and "fedsim run" in line]
+
+
+@pytest.mark.slow
+@needs_mpi
+def test_secure_noise_is_compared_with_a_seed_and_no_model_is_written(tmp_path, monkeypatch, capsys):
+    """The study also has a variant without privacy, and asks for checkpoints."""
+    monkeypatch.setattr(sys, "executable", interpreter())
+    monkeypatch.setenv("PATH", str(MPIRUN.parent), prepend=os.pathsep)
+    content = private_run({"kind": "dp_gd", "eta": 1, "clip_grad": 1}, privacy={"epsilon": 1, "secure_noise": True})
+    content |= {"variants": {"private": {}, "plain": {"privacy": None}}, "checkpoint": {"every": 2}}
+    (tmp_path / "s.yaml").write_text(json.dumps(content))
+    written = set()
+
+    def digests(folder, original=verify._digests):
+        written.update(file.suffix for file in folder.rglob("*"))
+        return original(folder)
+
+    monkeypatch.setattr(verify, "_digests", digests)
+    assert verify.as_json(verify.verify(tmp_path / "s.yaml", "local,mpi:2"))["same"]
+    assert ".jsonl" in written
+    assert not {".npz", ".npy"} & written
+    assert "seeded noise, and writes no model" in capsys.readouterr().err

@@ -12,4 +12,7 @@ def with_defaults(sections: dict[str, Any], base: Path) -> dict[str, Any]:
     The sections are not checked yet, and may be or contain Python objects. Other runs share them, so they stay
     unchanged. File names are relative to `base`.
     """
+    privacy = sections.get("privacy")
+    if isinstance(privacy, dict) and "secure_noise" not in privacy:
+        sections = sections | {"privacy": privacy | {"secure_noise": False}}
     return sections

@@ -25,6 +25,7 @@ from fedsim.results.preparation_file import fitted_of
 from fedsim.results.recorder import read_metrics
 from fedsim.results.unlisted_state import UnlistedState
 from fedsim.runtime.observing.padded_models import padded_mean, padded_width, write_padded_rows
+from fedsim.scenario.own_data import is_verifying
 
 if TYPE_CHECKING:
     from fedsim.engine.runner import Runner
@@ -72,7 +73,7 @@ class ModelSaver:
     @property
     def keeps_best(self) -> bool:
         """Whether the scenario asks for the best model."""
-        return self._metric is not None
+        return self._metric is not None and not is_verifying()
 
     def save_if_best(self, observation: Observation) -> None:
         """Save the mean of the observed models if they are the best so far."""
@@ -94,12 +95,12 @@ class ModelSaver:
         A problem with a box may work in scaled coordinates, so its points are also written in the user's units.
         """
         p = self._prepared
-        if not p.kind.has_models:
+        if not p.kind.has_models or is_verifying():
             return
         self._write_final_models(runner.models(), facts)
         self._write_client_scores(runner)
         is_reported = p.layout.rank == 0 and not p.scenario.is_tuning
-        if is_reported and (fitted := fitted_of(p.problem, is_private=p.setting.privacy is not None)):
+        if is_reported and (fitted := fitted_of(p.problem, is_private=p.scenario.has_secret_records)):
             fitted.write(self._folder / PREPARATION)
         if p.layout.rank == 0 and p.problem.box is not None:
             write_points(self._folder, p.problem.in_user_units)

@@ -333,7 +333,7 @@ def test_the_result_says_what_was_spent_and_against_whom(tmp_path):
         assert math.isinf(last["epsilon_server"]) == (trust == "central")
         assert (facts["relation"], facts["unit"], facts["trust"]) == ("replace_one", "record", trust)
         assert max(facts["epsilon_by_worker"]["broadcasts"]) == facts["epsilon"]
-        assert "for research" in facts["noise"]
+        assert not facts["secure_noise"]
         assert result.facts["non_private"]["columns"] == ["distance", "consensus", "loss"]
         _, entries = read((result.folder / FILE).read_text())
         assert len(entries) == facts["releases"] == 12
@@ -484,7 +484,7 @@ def test_secure_noise_is_not_reproducible_and_says_so(tmp_path):
     """Two runs from the operating system's entropy differ; the result says where its noise is from."""
     one, other = (run(tmp_path, name, privacy={"secure_noise": True}) for name in ("one", "other"))
     assert one.digest != other.digest
-    assert "operating system" in one.facts["privacy"]["noise"]
+    assert one.facts["privacy"]["secure_noise"]
     draws = system_normal(200_001)
     assert abs(draws.mean()) < 4 / math.sqrt(200_000)
     assert abs(draws.var() - 1) < 4 * math.sqrt(2 / 200_000)
@@ -534,14 +534,6 @@ def test_check_tells_epsilon_for_noise_and_noise_for_epsilon():
         given = scenario(algorithm, privacy={"multipliers": needed, "relation": relation})
         found = {c["name"]: c["value"] for c in fedsim.check(given)[0]["constants"]}
         assert found["epsilon"] == pytest.approx(2.0, rel=1e-3)
-
-
-def test_scaling_that_epsilon_does_not_cover_is_told_where_it_happens():
-    """`normalise: both` uses exact statistics of all records, `rows` does not."""
-    for how, told in (("both", True), ("rows", False)):
-        section = {**LOGISTIC, "data": {"kind": "breast_cancer", "normalise": how}}
-        (facts,) = fedsim.check(scenario(CLIPPED, section, {"epsilon": 2.0}))
-        assert any(f"does not cover data.normalise: {how}" in note for note in facts["warnings"]) is told
 
 
 @pytest.mark.parametrize(

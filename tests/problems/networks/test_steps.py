@@ -189,11 +189,9 @@ def test_partitions_by_label_equal_those_of_the_short_form(records, label):
     ],
     ids=lambda algorithm: algorithm["kind"],
 )
-def test_methods_give_the_same_numbers_with_a_step(algorithm, tmp_path, monkeypatch):
+def test_methods_give_the_same_numbers_with_a_step(algorithm, tmp_path):
     """Custom local losses, gradients of single records and function values use the step."""
-    # Networks with different settings would get different noise.
-    monkeypatch.setattr("fedsim.runtime.noise_seed.noise_seed", lambda _: 7)
-    privacy = {"epsilon": 8, "delta": 1e-3, "relation": "zero_out"}
+    privacy = {"epsilon": 8, "delta": 1e-3, "relation": "zero_out", "secure_noise": False}
     sections = {"privacy": privacy} if algorithm["kind"] == "dp_sgd" else {}
     forms = {"short": {}, "step": {"step": step, "task": "classes"}}
     results = [

@@ -1,0 +1,50 @@
+"""The page of results that protect their data: guarantee, model, costs and settings."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from fedsim.privacy.statement import statement
+from fedsim.report import runs, sources
+from fedsim.report.parts import Table, text_of
+from fedsim.results.protected import covered_facts, covered_settings
+
+if TYPE_CHECKING:
+    from fedsim.results.result import Result, StudyResult
+
+MOST_PARAMETERS = 200  # of a model whose numbers the page lists
+
+
+def contents(result: Result | StudyResult) -> dict[str, Any]:
+    """Return the variables of the template `protected.html`. They show the first run of each variant."""
+    first_runs = runs.first_run_by_variant(result)
+    protecting = {name: run for name, run in first_runs.items() if run.facts.get("protects")}
+    costs = {name: covered_facts(run)["costs"] for name, run in protecting.items()}
+    _, guarantees = sources.privacy(result)
+    sections = {
+        "Privacy": guarantees,
+        "Model": _by_variant("Final model", {name: _model(run) for name, run in protecting.items()}),
+        "Costs": _by_variant("Totals over all nodes", costs),
+        "Settings": runs.settings({name: covered_settings(run) for name, run in first_runs.items()}),
+    }
+    name = result.facts.get("name") or result.folder.name
+    return {"name": name, "statement": statement(result.facts), "sections": sections}
+
+
+def _model(run: Result) -> dict[str, Any]:
+    """Return the size of a finished run's model, and its numbers if they are few."""
+    if run.status != "finished":
+        return {}
+    size = run.facts["problem"]["dim"]
+    if size > MOST_PARAMETERS:
+        return {"parameters": size, "numbers": "see fedsim export"}
+    from fedsim.results.models import read_vector  # This imports torch.
+
+    vector = read_vector(run.complete_folder, "mean").tolist()
+    return {"parameters": size} | {f"x[{place}]": number for place, number in enumerate(vector)}
+
+
+def _by_variant(caption: str, columns: dict[str, dict[str, Any]]) -> list[Table]:
+    keys = dict.fromkeys(key for column in columns.values() for key in column)
+    rows = [[key, *(text_of(column.get(key)) for column in columns.values())] for key in keys]
+    return [Table(caption, ["", *columns], rows)] if rows else []
