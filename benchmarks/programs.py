@@ -26,7 +26,7 @@ A, C, TARIFF = RNG.normal(size=(20, 10)), RNG.normal(size=(6, 10)), RNG.uniform(
 
 
 def generator(node: int, p: Any) -> tuple:
-    return (1 + node % 5) * p**2 + node % 3 * p, [p >= 0.2, p <= 2], [p == 1]
+    return (1 + node % 5) * p**2 + node % 3 * p, [p >= 0.2, p <= 2], [cp.Zero(p - 1)]
 
 
 def polytope(node: int, x: Any) -> tuple:
@@ -59,7 +59,7 @@ def solves(local: Callable[..., tuple], shape: Any) -> np.ndarray:
     program, x = fedsim.Program(local, 1, shape), cp.Variable(shape)
     cost, own, *coupled = local(0, x)
     w = cp.Variable(x.shape) if coupled else x
-    own += [type(each)(each.expr, w) for part in coupled for each in part]
+    own += [each.expr == w if isinstance(each, cp.Zero) else each.expr <= w for part in coupled for each in part]
     q = cp.Parameter(x.shape)
     problem = cp.Problem(cp.Minimize(cost + cp.sum(cp.multiply(q, w)) + cp.sum_squares(w) / 2), own)
     points = RNG.normal(size=(SOLVES, program.dim))

@@ -38,7 +38,7 @@ def polytope(node, x):
 
 
 def generator(node, p):
-    return a[node] * p**2 + b[node] * p, [p >= 0.2, p <= MOST[node]], [p == DEMAND[node]]
+    return a[node] * p**2 + b[node] * p, [p >= 0.2, p <= MOST[node]], [cp.Zero(p - DEMAND[node])]
 
 
 def polytopes(n=N):
@@ -176,7 +176,7 @@ def test_matrices_and_several_coupled_constraints_keep_their_order_and_signs():
     mean = targets.mean(axis=0)
 
     def local(node, X):
-        return cp.sum_squares(X - targets[node]), [], [X[:, :2] == 1, X[0, 2] >= 2, X[1, 2] <= 50]
+        return cp.sum_squares(X - targets[node]), [], [cp.Zero(X[:, :2] - 1), X[0, 2] >= 2, X[1, 2] <= 50]
 
     result = run(Program(local, N, (2, 3), unique=True), {"kind": "admm", "penalty": 0.3}, 60)
     shift = np.array([[1, 1, 2], [1, 1, mean[1, 2]]]) - mean
@@ -239,7 +239,7 @@ def test_extra_is_pg_extra(is_program):
 
 def section_of(kind, eta=0.1):
     compress = {"compress": {"kind": "low_precision", "to": "float16"}} if kind in ("cdproxsgt", "choco_sgd") else {}
-    return {"kind": kind} if kind == "admm" else {"kind": kind, "eta": eta, **compress}
+    return {"kind": kind} if "admm" in kind else {"kind": kind, "eta": eta, **compress}
 
 
 @slow
@@ -327,7 +327,7 @@ def test_all_baselines_of_a_program_are_different_methods():
     select = {"to": "suboptimality=1e-2", "cost": "dual_gradients", "trials": 1}
     study = fedsim.run(problem=dispatch(), topology=RING, baselines="all", select=select, schedule={"horizon": 5})
     kinds = {each.facts["algorithm"] for each in study.runs}
-    assert kinds == {"admm", "nids", "decentralized_sgd", "choco_sgd"}
+    assert kinds == {"admm", "relaxed_admm", "nids", "decentralized_sgd", "choco_sgd"}
     for kind, same in ("extra", "nids"), ("exact_diffusion", "nids"), ("extragradient", "decentralized_sgd"):
         np.testing.assert_allclose(*(models(run(dispatch(), section_of(k, 0.4))) for k in (kind, same)), atol=1e-8)
 
@@ -341,7 +341,7 @@ def test_decisions_use_feasibility_and_never_the_loss():
     with pytest.raises(InputError, match="stop or keep: got loss"):
         run(dispatch(), stop={"loss": 3})
     for metric in "infeasibility", "suboptimality":
-        result = run(dispatch(), "admm", 100, stop={metric: 1e-2}, record={"every": 1})
+        result = run(dispatch(), "admm", 200, stop={metric: 1e-2}, record={"every": 1})
         assert result.last(metric) <= 1e-2 < result.metrics[metric].iloc[-2]
         assert "advice" not in result.facts
         run(dispatch(), sweep={"algorithm.penalty": [0.1, 1]}, select={"metric": metric})
@@ -349,7 +349,7 @@ def test_decisions_use_feasibility_and_never_the_loss():
 
 def raw_units(n):
     a, b, most = [0.001562, 0.00194, 0.00482], [7.92, 7.85, 7.97], [600, 400, 200]
-    return Program(lambda i, p: (a[i] * p**2 + b[i] * p + 300, [p >= 50, p <= most[i]], [p == 850 / 3]), n, 1)
+    return Program(lambda i, p: (a[i] * p**2 + b[i] * p + 300, [p >= 50, p <= most[i]], [cp.Zero(p - 850 / 3)]), n, 1)
 
 
 def scenario_file(function, **sections):
@@ -416,6 +416,9 @@ WRONG = {
     "needs a single expression": lambda x: (x, []),
     "has an entry that is no constraint": lambda x: (0, [[x >= 0]]),
     "has a coupled constraint without x": lambda x: (0, [], [True]),
+    "has a coupled constraint without x,": lambda x: (0, [], [cp.Zero(np.ones(2))]),
+    "has a complex coupled constraint": lambda x: (0, [], [cp.Zero(x[0] + 1j * x[1] - 2j)]),
+    "has an indicator in its cost": lambda x: (cp.transforms.indicator([x >= 0]), []),
     "needs coupled constraints of the sizes": lambda x: (0, [], [x <= 1]),
 }
 
@@ -427,8 +430,58 @@ def test_a_wrong_program_is_rejected_with_its_node(text):
         Program(lambda node, x: WRONG[text](x) if node == 2 else (0, [x >= 0]), N, 2)
 
 
+def test_coupled_matrices_need_one_shape():
+    """A flat share fits every matrix."""
+    with pytest.raises(InputError, match=r"node 2 couples the shape \[3, 2\] with \[2, 3\]"):
+        Program(lambda node, X: (0, [], [[np.zeros(6) * X[0, 0], X, X.T][node] <= 1]), 3, (2, 3))
+
+
+def test_a_function_cannot_ask_for_the_round():
+    """A parameter of this name that has a value is the user's own."""
+    with pytest.raises(InputError, match="its function has a parameter round"):
+        Program(lambda node, x, round: (0, []), 2, 1)
+    assert Program(lambda node, x, round=3: (cp.sum(x), [x >= round]), 2, 1, unique=True).optimum() == pytest.approx(3)
+
+
+def test_a_huge_shape_is_rejected_before_the_function_is_called():
+    """The solver would crash."""
+    with pytest.raises(InputError, match=r"the shape \(100000, 100000\) need over 80 TB.* Use a smaller shape"):
+        Program(lambda node, x: 1 / 0, N, (10**5, 10**5))
+
+
+def market(n, equation=lambda supply, demand: cp.Zero(supply - demand)):
+    def trader(node, x):
+        cost = (1 + node) * x**2 if node < 2 else cp.square(x - 6)
+        return cost, [x >= 0], [equation(x, 0) if node < 2 else equation(0, x)]
+
+    return Program(trader, n, 1)
+
+
+def market_with_signs(n):
+    return market(n, lambda supply, demand: supply - demand == 0)
+
+
+@slow
+def test_a_coupled_equation_has_one_spelling():
+    """`0 == x` and `x == 0` are equal objects, so the consumer would become a producer."""
+    result = run(market(3), "relaxed_admm", 60, topology={"kind": "complete", "n": 3})
+    np.testing.assert_allclose([result.model(node)[1] for node in range(3)], [2.4, 1.2, 3.6], atol=1e-6)
+    with pytest.raises(InputError, match=r"node 0 has a coupled equation .* Write cp\.Zero\(left - right\)"):
+        run(market(3, lambda supply, demand: supply == demand), topology={"kind": "complete", "n": 3})
+
+
+@slow
+def test_a_run_that_has_started_with_the_other_spelling_resumes(monkeypatch):
+    """It keeps its problem."""
+    file = scenario_file("market_with_signs", topology={"kind": "path", "n": 3}, checkpoint={"every": 2})
+    with monkeypatch.context() as patch:
+        patch.setattr(Program, "_refuse_new_run", lambda self: None)
+        interrupted_run(file, at=3, folder="cut")
+    assert fedsim.resume("cut").last("loss") == pytest.approx(4.8, abs=1e-2)
+
+
 def infeasible(n):
-    return Program(lambda node, x: (0, [x <= 1], [x == 2]), n, 1)
+    return Program(lambda node, x: (0, [x <= 1], [cp.Zero(x - 2)]), n, 1)
 
 
 def unbounded(n):
@@ -492,7 +545,9 @@ def test_the_dual_gradient_minimises_the_lagrangian():
     got = dispatch().dual_gradient(torch.full((N, 2), -3.0, dtype=torch.float64), np.arange(N))
     np.testing.assert_allclose(got, np.c_[p - DEMAND, p], atol=1e-8)
     with pytest.raises(RunError, match="node 1 is unbounded"):
-        unbounded(2).dual_gradient(torch.zeros(1, 2, dtype=torch.float64), np.array([1]))
+        Program(lambda node, x: ((2 * node - 1) * cp.sum(x), [x <= node]), 2, 2).dual_gradient(
+            torch.zeros(1, 2, dtype=torch.float64), np.array([1])
+        )
 
 
 @slow

@@ -312,7 +312,7 @@ KINDS = {
         RIDGE | {"problem": {}, "algorithm": {"kind": "admm"}},
         """
         def local(node, power):
-            return (1 + node) * power**2, [power >= 0], [power == @C@]
+            return (1 + node) * power**2, [power >= 0], [power >= @C@]
         def thing():
             return fedsim.Program(local, 4, 1)
         """,

@@ -15,9 +15,19 @@ def dispatch(n):
 
     def generator(node, power):
         cost = (1 + node / 3) * power**2 + node % 3 * power
-        return cost, [power >= 0.2, power <= 1.4], [power == 0.7 + node % 2 / 2]
+        return cost, [power >= 0.2, power <= 1.4], [cp.Zero(power - (0.7 + node % 2 / 2))]
 
     return fedsim.Program(generator, n, 1, unique=True)
+
+
+def links(n):
+    """Return rates that share links. Link r serves the nodes r and r + 2, which are no neighbours on a ring."""
+    uses = np.eye(n - 2, n) + np.eye(n - 2, n, 2)
+
+    def user(node, rate):
+        return (1 + node % 3) * (rate - 2) ** 2, [rate >= 0], [uses[:, node] * rate[0] <= uses[:, node] * 0.8]
+
+    return fedsim.Program(user, n, 1, unique=True)
 
 
 def polytopes(n):
