@@ -207,6 +207,13 @@ x^+ &= W u, \quad c^+ = c - z + W z, \quad c^0 = W \nabla f(x^0) - \nabla f(x^0)
 x_i^+ = \mathrm{argmin}_u \; f_i(u) + \langle a_i^+, u \rangle
 + c \sum_{j \sim i} \left\| u - \tfrac12 (x_i + x_j) \right\|^2""",
     ],
+    "relaxed_admm": [
+        r"""\begin{aligned}
+x_i &= \mathrm{argmin}_u \; f_i(u) + \sum_{j \sim i} \left( \tfrac{\rho}{2} \|u\|^2 - \langle z_{ij}, u \rangle \right),
+\quad m_{ij} = 2 \rho x_i - z_{ij} \\
+z_{ij}^+ &= (1 - a)\, z_{ij} + a\, m_{ji}, \quad z_{ij}^0 = \rho x_i^0
+\end{aligned}""",
+    ],
     "dlm": [
         r"""z^+ = z + c\,\mathcal{L} x, \quad x^+ = x - \eta\,(\nabla f(x) + c\,\mathcal{L} x + z^+)""",
     ],

@@ -30,6 +30,7 @@ PUBLISHED_NAMES = {
     "decentralized_sgd": "D-SGD", "dgd": "DGD", "atc": "ATC", "allreduce_sgd": "All-reduce SGD", "extra": "EXTRA",
     "exact_diffusion": "Exact diffusion", "k_gt": "K-GT", "lt_admm": "LT-ADMM", "qg_dsgdm": "QG-DSGDm",
     "push_diging": "Push-DIGing", "choco_sgd": "CHOCO-SGD", "dual_diffusion": "Dual diffusion",
+    "relaxed_admm": "Relaxed ADMM",
     "fedavgm": "FedAvgM", "fedadam": "FedAdam", "scaffold": "SCAFFOLD", "fedavg_ft": "FedAvg-FT", "pfedme": "pFedMe",
     "local_only": "Local training", "centralised": "Centralised training", "own_client": "FedAvg with a custom client",
     "sign_sgd": "signSGD", "hierarchical_fedavg": "Hierarchical FedAvg", "median_sgd": "Median SGD",

@@ -13,7 +13,7 @@ from fedsim.testing import device_cases
 from fedsim.testing.device_cases import DATA, MLP, RING, SERVER, UNEQUAL, case, network, normed
 
 # These methods need constants, dual gradients or a special problem.
-WITHOUT_NETWORKS = {"dadao", "continuized", "msda", "opapc", "adom_plus", "admm", "router_replay"}
+WITHOUT_NETWORKS = {"dadao", "continuized", "msda", "opapc", "adom_plus", "admm", "relaxed_admm", "router_replay"}
 # DANE needs L. The others need the problems ridge_tuning and allocation, and only networks compute on a device.
 WITHOUT_NETWORKS |= {"dane", "fednest", "dual_diffusion"}
 TRAITS = {name: [0, 1] for name in ("state in place", "draws", "parts", "collect", "serve", "gather")}

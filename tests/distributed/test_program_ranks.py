@@ -34,6 +34,24 @@ def test_a_run_begins_under_mpi_and_ends_under_torchrun(problem, tmp_path):
         assert job.last(name) == alone.last(name)
 
 
+@needs_mpi
+@pytest.mark.parametrize("problem", [WITH_NODE_TERMS[0]["kind"].replace("dispatch", "links"), "quadratic"])
+def test_relaxed_admm_has_one_digest_under_both_launchers(problem, tmp_path):
+    """Messages are lost and late, and the penalties adapt before and after the resume."""
+    scenario = COMMON | {"problem": {"kind": problem}, "algorithm": {"kind": "relaxed_admm"}}
+    scenario |= {"schedule": {"horizon": 24}, "checkpoint": {"every": 6}, "channel": {"drop": 0.2, "delay": 1}}
+    (tmp_path / "s.yaml").write_text(json.dumps(scenario))
+    alone = fedsim.run(tmp_path / "s.yaml", folder=tmp_path / "alone")
+    folder = tmp_path / "job"
+    done = launch("mpi", 3, "run", "s.yaml", "schedule.horizon=12", "--folder", folder, "--no-plot", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr[-3000:]
+    with_horizon(folder, 12, 24)
+    done = launch("torch", 2, "resume", folder, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr[-3000:]
+    job = fedsim.load(folder)
+    assert (job.digest, job.last("distance")) == (alone.digest, alone.last("distance"))
+
+
 def test_workers_solve_a_program_object_like_the_script(tmp_path, monkeypatch):
     """Its function is a closure."""
     monkeypatch.setenv("FEDSIM_CORES", "2")

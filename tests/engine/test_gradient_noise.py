@@ -147,6 +147,7 @@ WITHOUT_NOISE = [
     "continuized",
     "msda",
     "admm",
+    "relaxed_admm",
     "dane",
     "fzoos",
     "fedzo",

@@ -41,6 +41,7 @@ def test_only_methods_without_a_step_size_lack_lr():
     lacking = {k for k in registry.kinds("algorithm") if step_key(registry.find("algorithm", k, Path())) is None}
     assert lacking == {
         *("dadao", "randomised_gossip", "accelerated_gossip", "continuized", "msda", "opapc", "adom_plus", "admm"),
+        "relaxed_admm",
         *("own_client", "fednl", "cbo", "router_replay"),
     }
 
