@@ -145,3 +145,30 @@ def bench_accounting(benchmark, tmp_path, algorithm):
     benchmark.pedantic(run, rounds=1, warmup_rounds=1)
     benchmark.extra_info["share of the run"] = run()
     print(f"\naccounting takes {100 * benchmark.extra_info['share of the run']:.2f} % of a run of {algorithm}")
+
+
+@pytest.mark.parametrize("trust", ["central", "local", "pairwise"])
+def bench_secure_noise(benchmark, trust):
+    """A round with a million parameters and secure noise, against seeded noise (target: 1.5 times as long)."""
+    from fedsim.runtime.build import prepare as prepare_run
+    from fedsim.scenario.load import load_study
+
+    def rounds(secure_noise):
+        content = {
+            "topology": {"kind": "server" if trust == "central" else "complete", "n": 4},
+            "problem": {"kind": "shared_curvature", "records": 4, "dim": 1_000_000},
+            "algorithm": {"kind": "dp_gd" if trust == "central" else "dp_gossip", "eta": 0.1, "clip_grad": 1.0},
+            "privacy": {"epsilon": 3.0, "delta": 1e-5, "trust": trust, "secure_noise": secure_noise},
+            "schedule": {"horizon": 10},
+        }
+        runner = prepare_run(load_study(content).runs[0]).runner()
+        runner.start()
+        for until in range(1, 11):
+            begin = time.process_time()
+            runner.advance(until)
+            yield time.process_time() - begin
+
+    benchmark.group = "secure noise"
+    seconds = benchmark.pedantic(lambda: list(zip(rounds(True), rounds(False), strict=True)), rounds=1)
+    secure, seeded = np.median(seconds, axis=0)
+    print(f"\nwith trust {trust}, a secure round takes {secure / seeded:.2f} times as long as a seeded one")

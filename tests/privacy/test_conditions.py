@@ -36,6 +36,8 @@ def test_a_study_states_its_weakest_trust_and_tables_that_of_each_variant(tmp_pa
                 f"{name}: epsilon holds at delta = 1e-05, if one record is replaced by another one (trust: {trust})"
                 in table
             )
+    assert "(trust: central). " in " ".join(str(study).split())
+    assert "(trust: local), in a simulation that protects nobody" in str(study)
     assert frames[0]["privacy_trust"].to_dict() == {"server": "central", "alone": "local"}
     assert ",1e-05,local" in written(frames[0], "csv")
 

@@ -266,6 +266,18 @@ def test_one_command_turns_a_raw_table_into_a_protected_model(variants):
     assert fedsim.run(scenario, overrides=overrides).runs[0].facts["non_private"]["steps"] == []
 
 
+def test_a_search_does_not_start_from_a_constant_of_the_records():
+    """The selected step size is on the page, and would reveal L."""
+
+    def first_cell(**cells):
+        patients(**cells).to_csv("t.csv", index=False)
+        scenario = on({"ranges": {"ward": RANGES["ward"]}}) | {"algorithm": {"kind": "dp_gd", "clip_grad": 1.0}}
+        study = fedsim.run(scenario, baselines=[], select={"metric": "loss", "trials": 1})
+        return study.tuning.runs[0].facts["cell"]
+
+    assert first_cell() == first_cell(age=1e4)
+
+
 # Classes
 
 
