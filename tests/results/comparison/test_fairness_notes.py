@@ -39,6 +39,26 @@ def test_a_note_names_the_key_in_which_a_variant_differs_from_the_baselines(tmp_
         named = [note.partition(" differs between mine and")[0] for note in notes if "and the baselines" in note]
         assert named == ([key] if key else [])
     assert ("and the baselines" in latex(fedsim.compare(study))) == bool(key)
+    assert all((f"no fair comparison, because {key}" in text) == bool(key) for text in fedsim.answer(study).sentences)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("variants", "is_fair"),
+    [
+        ({"a": {}, "b": {"algorithm.kind": "extra", "problem.gradient_noise": 1}}, False),
+        ({"a": {"mixing.lazy": True}, "b": {"algorithm.kind": "extra"}}, False),
+        ({"a": {}, "b": {"problem.gradient_noise": 1}}, True),
+        ({"a": {}, "b": {"mixing.lazy": True}, "c": {"algorithm.kind": "extra"}}, True),
+        ({"a": {"mixing.lazy": True}, "b": {"algorithm": {"kind": "dadao"}}}, True),
+    ],
+)
+def test_methods_under_unequal_conditions_have_no_winner(tmp_path, variants, is_fair):
+    """A study may compare the conditions of one method, and mixing does not concern a method without it."""
+    sections = STUDY | {"baselines": None, "select": None, "algorithm": {"kind": "nids"}, "schedule": {"horizon": 30}}
+    answer = fedsim.answer(fedsim.run(sections, variants=variants, seeds=3, folder=tmp_path / "study"))
+    assert ("no fair comparison, because" in answer.sentences[0]) != is_fair
+    assert is_fair or answer.views[0].winner is None
 
 
 @pytest.mark.slow
