@@ -1,7 +1,6 @@
 """`fedsim.moe.balance` with the real classes of `transformers`, in tiny configurations."""
 
 import copy
-import warnings
 from types import SimpleNamespace
 
 import pytest
@@ -378,8 +377,8 @@ def test_qb_recommends_quantile_once_for_a_model():
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_saving_warns_if_loading_rounds_the_biases(dtype, tmp_path):
-    """This happens to a MiniMax-M3 in half precision."""
+def test_loading_does_not_round_the_trained_biases(dtype, tmp_path):
+    """MiniMax-M3 loads them in the weights' precision. Steps below its spacing still add up."""
     transformers = pytest.importorskip("transformers")
     sizes = {"dense_intermediate_size": 8, "shared_intermediate_size": 8, "head_dim": 8, "rotary_dim": 4}
     config = transformers.AutoConfig.for_model(
@@ -387,13 +386,16 @@ def test_saving_warns_if_loading_rounds_the_biases(dtype, tmp_path):
     )
     model = transformers.AutoModelForCausalLM.from_config(config, dtype=dtype).train()
     balancers = fedsim.moe.balance(model)
-    model(TOKENS)
-    balancers.update()
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        model.save_pretrained(tmp_path)
+    for balancer in balancers:
+        balancer.bias.fill_(1.5)
+    for _ in range(100):
+        for balancer in balancers:
+            balancer.counts.copy_(torch.tensor([1] * 4 + [3] * 4))
+        balancers.update()
+    assert biases(balancers).flatten()[[0, 7]].tolist() == pytest.approx([1.6, 1.4], abs=0.02)
+    model.save_pretrained(tmp_path)
     loaded = fedsim.moe.balance(transformers.AutoModelForCausalLM.from_pretrained(tmp_path))
-    is_rounded = not torch.equal(biases(loaded), biases(balancers))
-    assert is_rounded == (dtype == torch.bfloat16) == any("will round" in str(one.message) for one in caught)
+    assert torch.equal(biases(loaded), biases(balancers))
 
 
 def routers_on_both_devices(rank, rule):
