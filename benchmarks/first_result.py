@@ -1,8 +1,9 @@
 """Counts the commands from a raw table to a useful model: `python -m benchmarks.first_result [TABLE or METHOD ...]`.
 
-A scenario has only a graph, a CSV file, a problem, a method and a horizon. Each further command is the one that fedsim
-has printed. A model is useful if it is within 10 % of scikit-learn's test error, or 2 points of its accuracy. A private
-one must have 10 % less error than a constant, or 2 points more accuracy. Get the large tables with `fedsim data get`.
+A scenario has only a graph, a CSV file, a problem with scikit-learn's penalty, a method and a horizon. Each further
+command is the one that fedsim has printed. A model is useful if it is within 1 % of scikit-learn's test error, or 1
+point of its accuracy. A private one has no penalty, and must have 10 % less error than a constant, or 2 points more
+accuracy. Get the large tables with `fedsim data get`.
 
 The method `perceptron` trains the default network with DProxSGT, in at most three commands. It is useful if its
 predictions of the raw test rows are within 10 % of the loss of scikit-learn's perceptron of the same size, or within
@@ -67,7 +68,7 @@ RANGES = {
         **{"feel_temp": [-10, 50], "humidity": [0, 1], "windspeed": [0, 70], "count": [0, 1000]},
     },
 }
-HORIZONS = {"dadao": 2000, "dproxsgt": 2000, "cdproxsgt": 2000, "diff2_gd": 500, "diff2_gossip": 500}
+HORIZONS = {"dadao": 20000, "nids": 20000, "dproxsgt": 2000, "cdproxsgt": 2000, "diff2_gd": 500, "diff2_gossip": 500}
 METHODS = (*HORIZONS, "perceptron")
 PERCEPTRON_ROUNDS = 500
 TEST_SHARE = 0.25
@@ -163,6 +164,8 @@ def follow_advice(name: str, method: str) -> str:
         return train_perceptron(name, table, label, is_regression=kind == "ridge")
     scenario = scenario_of(kind, label, method)
     is_private = "privacy" in scenario
+    if not is_private:
+        scenario["problem"]["l2"] = (2 if kind == "ridge" else 1) / math.floor((1 - TEST_SHARE) * len(table))
     table.to_csv("table.csv", index=False)
     Path("first.yaml").write_text(json.dumps(scenario), encoding="utf-8")
     texts = table.select_dtypes(exclude="number")
@@ -175,8 +178,8 @@ def follow_advice(name: str, method: str) -> str:
     if is_private and kind == "ridge":
         low, high = RANGES[name][label]
         value *= ((high - low) / 2) ** 2  # The ranges map the target to [-1, 1].
-    slack = -1 if is_private else 1
-    is_useful = value <= (1 + 0.1 * slack) * target if kind == "ridge" else value >= target - 0.02 * slack
+    error_factor, points = (0.9, 0.02) if is_private else (1.01, -0.01)
+    is_useful = value <= error_factor * target if kind == "ridge" else value >= target + points
     verdict = "useful" if is_useful else "MISSED"
     rival = "a constant" if is_private else "scikit-learn"
     return f"{name:<19}{method:<13}{count} commands, {metric} {value:.4g}, {rival} {target:.4g}: {verdict}"

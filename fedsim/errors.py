@@ -91,7 +91,7 @@ class BrokenRule(RunError):
 
 
 class Diverged(RunError):
-    """The run diverges: its state is infinite, nan or extremely large. The message says when and where that began.
+    """The run diverges: its state is not finite, or far worse than its start. The message says when that began.
 
     Attributes:
         facts: the totals and the other entries of `run.json` at the divergence, if the run has continued beyond it.

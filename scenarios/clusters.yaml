@@ -33,6 +33,6 @@ variants: # four methods on four clusters; each synchronous method is simulated 
   "sites: DADAO": {cluster.file: sites, schedule.horizon: 1000, algorithm: {kind: dadao}}
   "phones: gradient tracking": {cluster.file: phones}
   "phones: FedAvg": {cluster.file: phones, topology: {kind: server, n: 20}, schedule.horizon: 80, algorithm: {kind: fedavg, local_steps: 5, optimiser: {kind: sgd, step: 1.0}}}
-  "phones: A2CiD2": {cluster.file: phones, schedule.horizon: 1000, algorithm: {kind: a2cid2, step: 1.0}}
+  "phones: A2CiD2": {cluster.file: phones, schedule.horizon: 1000, algorithm: {kind: a2cid2, step: 1.0, equalise_speeds: false}}
   "phones: DADAO": {cluster.file: phones, schedule.horizon: 1000, algorithm: {kind: dadao}}
 short: {schedule.horizon: 4, record.every: 2}

@@ -5,6 +5,7 @@ claim: >-
   The answer says between which spreads the fastest method changes. To save time, each method has one tuning on one seed,
   and runs end at the target. The notes say how to check a close result. Replace the cluster by yours.
 topology: {kind: grid, rows: 8, columns: 8}
+rates: {kind: uniform}
 problem: {kind: least_squares, data: {kind: dadao_regression}}
 cluster:
   compute: {gradient_seconds: 0.1}

@@ -2,8 +2,7 @@
 
 A fixed point of `x = prox_{s r}(x - t g)` only minimises `f + r` if s = t. Optimisers change the step t along a
 constant gradient g: to `eta / (1 - momentum)` with momentum, and to a separate number for each coordinate with Adam.
-The prox gets the same step if that is possible. Otherwise it keeps `eta`, and the run has a note. With
-`by_column`, this is an error.
+The prox gets the same step if that is possible. Otherwise, fedsim reports an error.
 
 `is_common` says whether all nodes step along an estimate of the mean gradient. With their own gradients, Adam gives
 each node another metric, and no step of the prox restores the objective.
@@ -35,20 +34,14 @@ def prox_after(
     return f.prox(x, step)
 
 
-def notes_on_prox(optimiser: SGD | Adam | Muon, eta: float, problem: Problem, *, is_common: bool) -> tuple[str, ...]:
-    """Return a note if the prox cannot follow the optimiser. `eta` is the largest step size of the run.
-
-    Raises:
-        InputError: it cannot, and the term is `by_column`.
-    """
+def refuse_other_minimiser(optimiser: SGD | Adam | Muon, eta: float, problem: Problem, *, is_common: bool) -> None:
+    """Raise an InputError if the prox cannot follow the optimiser. `eta` is the largest step size of the run."""
     obstacle = problem.has_composite and _obstacle(optimiser, eta, is_common)
     if not obstacle:
-        return ()
+        return
     if not is_common and isinstance(optimiser, Adam | Muon) and not problem._has_node_terms:
         obstacle += ", or dproxsgt"
-    if getattr(problem, "_needs_exact_prox", False):
-        raise InputError(f"algorithm.optimiser: the run would miss the minimiser with by_column, since {obstacle}")
-    return (f"algorithm.optimiser: the run's minimiser differs from that of the composite objective, since {obstacle}",)
+    raise InputError(f"algorithm.optimiser: the run would miss the minimiser with the composite term, since {obstacle}")
 
 
 def _obstacle(optimiser: SGD | Adam | Muon, eta: float, is_common: bool) -> str | None:

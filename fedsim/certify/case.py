@@ -355,6 +355,11 @@ def read(p: Prepared, changing: bool = False) -> Case:
             "certify: certificates assume one common term, but each node has its own. Use another problem"
         )
     p.setting.require("certify", "L", "mu")
+    if p.setting.is_mu_estimated:
+        raise Unsupported(
+            "certify: mu is only an estimate, because the penalty leaves out the intercept. Use an l2 term with"
+            " problem.penalise_bias: true"
+        )
     if p.algorithm.varying:
         steps = ", ".join(p.algorithm.varying)
         raise Unsupported(f"certify: algorithm.{steps} changes during the run. Give one number")

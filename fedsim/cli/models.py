@@ -20,7 +20,9 @@ if TYPE_CHECKING:
 Run = Annotated[Path, typer.Argument(help="The folder of a finished run.")]
 Node = Annotated[
     str | None,
-    typer.Option(help="Number or name of the node whose model is used, or mean (default) for the mean model."),
+    typer.Option(
+        help="Number or name of the node whose model is used, or mean (default). A name of digits is '\"2\"'."
+    ),
 ]
 Best = Annotated[bool, typer.Option("--best", help="Use the best mean model (see `keep` in scenarios).")]
 
@@ -45,7 +47,7 @@ def predict(
         raise InputError(f"{file}: the predictions would replace the new rows. Give another name")
     run = load_run(folder)
     with _warnings_as_notes():
-        n_rows = Predictor(run, _which_model(run, node, best))._write(rows, file, with_probabilities=proba)
+        n_rows = Predictor(run, _which_model(node, best))._write(rows, file, with_probabilities=proba)
     print(f"{n_rows:,} predictions: {file}")
 
 
@@ -68,7 +70,7 @@ def export(
     from fedsim.results.result import load_run
 
     run = load_run(folder)
-    which = _which_model(run, node, best)
+    which = _which_model(node, best)
     # The notes on this instance do not concern the file, which lacks all state outside of the `state_dict`.
     model, _ = read_model(run.complete_folder, "mean" if which is None else which, trained_in=run.folder)
     for note in notes_on_choice(run, which):
@@ -135,19 +137,13 @@ def _export_preparation(run: Result, file: Path) -> None:
     print(f"preparation of the inputs: {file}")
 
 
-def _which_model(run: Result, node: str | None, best: bool) -> int | str | None:
+def _which_model(node: str | None, best: bool) -> int | str | None:
     """Return the model that the options `--node` and `--best` select: `mean`, `best`, a node, or None without them."""
-    from fedsim.results.models import notes_on_node_number
-
     if node is None:
         return "best" if best else None
     if best:
         raise InputError("--best selects the mean model of all nodes. Remove --node")
-    if not node.removeprefix("-").isdecimal():
-        return node
-    for note in notes_on_node_number(run.folder, "--node", int(node)):
-        _note(note)
-    return int(node)
+    return int(node) if node.removeprefix("-").isdecimal() else node.strip('"')
 
 
 @contextmanager

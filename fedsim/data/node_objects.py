@@ -14,7 +14,7 @@ from fedsim.data.draws import generator
 from fedsim.data.holding import Holding, placement_for
 from fedsim.data.in_memory import task_of_column
 from fedsim.data.missing import filled, with_fills_for_new_rows, with_matching_gaps
-from fedsim.data.names_of_parts import compare_names, inputs_of, names_only, refuse_moved_columns, with_column_names
+from fedsim.data.names_of_parts import inputs_of, names_only, refuse_other_names, with_column_names
 from fedsim.data.node_partition import OWN_SETS, HeldLists
 from fedsim.data.node_tables import encode_tables, joined
 from fedsim.data.notes import under
@@ -71,7 +71,7 @@ def data_of_nodes(
     held = {holding.names[node]: splits for node, splits in zip(holding.nodes, clients, strict=True)}
     names = holding.of_all({key: names_only(part) for key, part in splits.items()} for splits in clients)
     names_of_all = by_title(dict(zip(holding.names, names, strict=True)))
-    refuse_moved_columns(names_of_all)
+    refuse_other_names(names_of_all)
     # Hugging Face Datasets would be renumbered among the nodes of one rank only.
     class_names = [hugging_face.class_names(splits.values(), options["label"]) for splits in clients]
     holding.refuse_differences([f"the class names {list(names)}" for names in class_names])
@@ -83,8 +83,7 @@ def data_of_nodes(
     inputs = getattr(data.features, "names", None) or data.features.shape[1:]
     holding.refuse_differences([f"inputs {list(inputs)} and labels {list(data.labels.shape[1:])}"] * len(clients))
 
-    on_held_names = compare_names(by_title(held))
-    notes = holding.gather([note for note in data.notes if note not in on_held_names])
+    notes = holding.gather(data.notes)
     own_sets = {
         name: HeldLists(holding, lists, [part - part[0] for part in lists])
         for name in OWN_SETS.values()
@@ -92,7 +91,7 @@ def data_of_nodes(
     }
     return replace(
         data.with_nodes(holding, [*map(len, training)]),  # The nodes' held-out records follow, without `owners`.
-        notes=(*dict.fromkeys(note for of_rank in notes for note in of_rank), *compare_names(names_of_all)),
+        notes=tuple(dict.fromkeys(note for of_rank in notes for note in of_rank)),
         **own_sets,
     )
 

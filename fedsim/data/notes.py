@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
+from typing import Literal
+
+from fedsim.errors import InputError
+
+Doubt = Literal["total_row", "mixed_column", "trained_tests"]
 
 
 class Note(str):
@@ -13,19 +18,24 @@ class Note(str):
         kind: equal for the notes of different nodes that report the same thing. The default is `discreet`.
         amount: the number of affected records or cells, or 0.
         share: their share at the node, by which the worst node is found.
+        doubt: the entry of `data.allow` without which the note is an error, or an empty text.
     """
 
     discreet: str
     kind: str
     amount: int
     share: float
+    doubt: str
 
-    def __new__(cls, text: str, discreet: str = "", kind: str = "", amount: int = 0, share: float = 0.0) -> Note:
+    def __new__(
+        cls, text: str, discreet: str = "", kind: str = "", amount: int = 0, share: float = 0.0, doubt: str = ""
+    ) -> Note:
         note = super().__new__(cls, text)
         note.discreet = discreet or text
         note.kind = kind or note.discreet
         note.amount = amount
         note.share = share
+        note.doubt = doubt
         return note
 
     @classmethod
@@ -37,7 +47,7 @@ def under(subject: str, text: str) -> Note:
     """Return a note with another subject than `data`, such as a key or a node."""
     note = Note.of(text)
     full, discreet = (f"{subject}: {wording.removeprefix('data: ')}" for wording in (note, note.discreet))
-    return Note(full, discreet, note.kind, note.amount, note.share)
+    return Note(full, discreet, note.kind, note.amount, note.share, note.doubt)
 
 
 def of_worst_node(notes: Mapping[str, Note]) -> Note:
@@ -48,4 +58,13 @@ def of_worst_node(notes: Mapping[str, Note]) -> Note:
         return worst
     others = f"This is the {'worst share' if worst.share else 'first'} of {len(notes)} such nodes"
     total = f", which have {sum(note.amount for note in notes.values())} in all" if worst.amount else ""
-    return Note(f"{worst}. {others}{total}", f"{worst.discreet}. {others}")
+    return Note(f"{worst}. {others}{total}", f"{worst.discreet}. {others}", doubt=worst.doubt)
+
+
+def refuse_doubts(notes: Iterable[str], allowed: Collection[str]) -> None:
+    """Raise the first note that has a doubt as an InputError, unless the user has allowed it."""
+    for note in map(Note.of, notes):
+        if note.doubt and note.doubt not in allowed:
+            raise InputError(
+                f"{note}. To use the data as they are, set data.allow: [{', '.join([*allowed, note.doubt])}]"
+            )

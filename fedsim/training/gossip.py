@@ -94,7 +94,7 @@ class GossipDriver:
         self._starts_with_gradient = bool(dynamics.start[:, 1:].any())
         self._table_by_lr: dict[float, kernel.Table] = {}
         self._rule = algorithm._speed_rule
-        self._shares_schedule = bool(self._rule and self._rule.is_on is True and algorithm.varying)
+        self._shares_schedule = bool(self._rule and self._rule.is_on and algorithm.varying)
         self.wire_bytes = 0
 
         # The user's thread writes these, and the gossip thread reads them.

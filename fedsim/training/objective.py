@@ -68,7 +68,7 @@ class LoopProblem(Problem):
 
     kind = "training loop"
     common_start = True
-    own_start = True
+    own_start = _is_users_network = True
     rows_alone = True
     skips_vary = True  # Any step of the loop may leave out a tensor.
 

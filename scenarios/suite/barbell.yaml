@@ -4,6 +4,7 @@ name: suite-barbell
 claim: >-
   Logistic regression on two cliques of 5 nodes with one edge between them, and sorted labels.
 topology: {kind: barbell, clique: 5}
+rates: {kind: uniform}
 problem:
   kind: logistic
   l2: 0.1

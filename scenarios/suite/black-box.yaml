@@ -18,7 +18,7 @@ baselines:
   # the command, or a list of methods.
   tuned:
     fedzo_gossip along coordinates: {algorithm.optimiser.step: 0.00517, algorithm.estimator.directions: 3, algorithm.estimator.smoothing: 0.00774}
-    fzoos_gossip: {algorithm.optimiser.step: 0.00434, algorithm.active: 1, algorithm.server_active: 1, algorithm.radius: 0.206}
+    fzoos_gossip: {algorithm.optimiser.step: 0.00434, algorithm.active: 1, algorithm.server_active: 1, algorithm.radius: 0.206, algorithm.noise_level: 0.0}
     fedzo_gossip: {algorithm.optimiser.step: 0.0212, algorithm.estimator.directions: 2, algorithm.estimator.smoothing: 0.000767}
   unsettled: []
   task: x896c24245d

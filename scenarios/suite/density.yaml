@@ -4,6 +4,7 @@ name: suite-density
 claim: >-
   Least squares on 50 random points in the unit square, which have an edge if their distance is at most the radius.
 topology: {kind: random_geometric, n: 50, radius: 0.25, seed: 0}
+rates: {kind: uniform}
 problem: {kind: least_squares, data: {kind: dadao_regression}}
 report: {topology.radius: [0.25, 0.35, 0.5, 0.8]}
 select: {to: relative_error=0.003, cost: communications, budget: 2.0e+5, seeds: [100, 101, 102]}

@@ -4,6 +4,7 @@ name: suite-logistic
 claim: >-
   Logistic regression on a ring of 8 nodes, if gradients are expensive.
 topology: {kind: ring, n: 8}
+rates: {kind: uniform}
 problem:
   kind: logistic
   l2: 0.02

@@ -4,6 +4,7 @@ name: suite-lost-messages
 claim: >-
   Least squares on a torus of 32 nodes, whose links lose messages. A gradient takes 0.1 s, and the latency is 0.01 s.
 topology: {kind: torus, rows: 4, columns: 8}
+rates: {kind: uniform}
 problem: {kind: least_squares, data: {kind: dadao_regression}}
 cluster:
   compute: {gradient_seconds: 0.1}

@@ -4,6 +4,7 @@ name: suite-network
 claim: >-
   A small neural network on a ring of 5 nodes, each with about two of the ten digits.
 topology: {kind: ring, n: 5}
+rates: {kind: uniform}
 problem:
   kind: module
   hidden: [16]

@@ -4,6 +4,7 @@ name: suite-quadratic
 claim: >-
   Quadratics with the condition number 100 on a ring of 8 nodes.
 topology: {kind: ring, n: 8}
+rates: {kind: uniform}
 problem:
   kind: quadratic
   # All nodes share their flattest direction, so the mean is ill-conditioned, too.

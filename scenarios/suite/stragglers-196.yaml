@@ -4,6 +4,7 @@ name: suite-stragglers-196
 claim: >-
   The task `stragglers` on a torus of 196 nodes, with the spread 1.
 topology: {kind: torus, rows: 14, columns: 14}
+rates: {kind: uniform}
 problem: {kind: least_squares, data: {kind: dadao_regression}}
 cluster:
   compute: {gradient_seconds: 0.1, straggler: {lognormal: 1.0}}

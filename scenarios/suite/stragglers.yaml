@@ -4,6 +4,7 @@ name: suite-stragglers
 claim: >-
   Least squares on a torus of 64 nodes with fast links. The time of every gradient is log-normal, with a median of 0.1 s.
 topology: {kind: torus, rows: 8, columns: 8}
+rates: {kind: uniform}
 problem: {kind: least_squares, data: {kind: dadao_regression}}
 cluster:
   compute: {gradient_seconds: 0.1}

@@ -472,10 +472,9 @@ def test_check_leaves_the_quantities_to_the_run(tmp_path):
         fedsim.run(misspelt, folder=tmp_path / "wrong")
 
 
-@pytest.mark.parametrize(("noise", "level", "has_note"), [(0.03, 0.0, True), (0.03, 0.02, False), (0.0, 0.0, False)])
-def test_a_note_names_the_noise_that_the_surrogates_ignore(noise, level, has_note):
-    """It has the value to set."""
+@pytest.mark.parametrize(("noise", "level", "expected"), [(0.03, "auto", 0.03), (0.03, 0.0, 0.0), (0.0, "auto", 0.0)])
+def test_the_surrogates_expect_the_noise_of_the_problem(noise, level, expected):
+    """A number of the user wins."""
     noisy = problem(dim=3, noise=noise)
     setting = RunSetting(noisy, Topology.server(noisy.n))
-    notes = FZooS(noise_level=level).resolve(setting).notes(setting)
-    assert any(note.endswith(f"algorithm.noise_level: {noise:g}") for note in notes) == has_note
+    assert FZooS(noise_level=level).resolve(setting).noise_level == expected

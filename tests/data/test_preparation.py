@@ -107,24 +107,26 @@ def folder_of(*classes):
     return dataset
 
 
-def notes_on_names(folder, **data):
-    notes = fedsim.Network("softmax", **data).problem(2, 0, folder).notes
-    return [note for note in notes if "joined by" in note]
+def joined(folder, **data):
+    return fedsim.Network("softmax", **data).problem(2, 0, folder)
 
 
-def test_other_class_numbers_get_a_note(tmp_path):
-    """One note names both sites or splits, also inside a Subset. A site that only lacks the last class gets none."""
+def test_other_class_numbers_are_an_error(tmp_path):
+    """It names both sites or splits, also inside a Subset. A site may lack the last class, or transform its labels."""
     whole, shifted = folder_of("ash", "birch", "elm"), torch.utils.data.Subset(folder_of("ash", "elm"), [0, 1])
-    (note,) = notes_on_names(tmp_path, clients={"north": whole, "east": shifted}, test=whole)
-    assert "class_to_idx has 'elm': 2 in client north (train), but 'elm': 1 in client east (train)" in note
-    (note,) = notes_on_names(tmp_path, train=whole, test=shifted)
-    assert "in train, but 'elm': 1 in test" in note
-    assert not notes_on_names(tmp_path, clients=[whole, folder_of("ash", "birch")])
+    with pytest.raises(fedsim.InputError, match=r"'elm': 2 in client north \(train\), but 'elm': 1 in client east"):
+        joined(tmp_path, clients={"north": whole, "east": shifted}, test=whole)
+    with pytest.raises(fedsim.InputError, match="in train, but 'elm': 1 in test"):
+        joined(tmp_path, train=whole, test=shifted)
+    joined(tmp_path, clients=[whole, folder_of("ash", "birch")])
+    shifted.dataset.target_transform = abs
+    joined(tmp_path, clients=[whole, shifted])
 
 
-def test_other_column_names_get_a_note(tmp_path):
-    """The note names both sites and their columns."""
+def test_other_column_names_are_an_error(tmp_path):
+    """It names both sites and their columns. An array, or a frame without names, confirms the positions."""
     first, second = ((pd.DataFrame(np.eye(2), columns=["age", name]), np.arange(2)) for name in ("dose", "pulse"))
-    (note,) = notes_on_names(tmp_path, clients=[first, second])
-    assert "client 0 (train) has 'dose' where client 1 (train) has 'pulse'" in note
-    assert not notes_on_names(tmp_path, clients=[first, first])
+    with pytest.raises(fedsim.InputError, match=r"client 0 \(train\) has 'dose' where client 1 \(train\) has 'pulse'"):
+        joined(tmp_path, clients=[first, second])
+    for features in first[0], np.eye(2), pd.DataFrame(np.eye(2)):
+        joined(tmp_path, clients=[first, (features, np.arange(2))])

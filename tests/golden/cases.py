@@ -206,7 +206,7 @@ CASES: dict[str, Section | list[Section]] = {
     "fedbn": _case(SERVER, {**NORMED, "local": ["BatchNorm*"]}, {"kind": "fedbn", **LOCAL}),
     "moon": _case(SERVER, NORMED, {"kind": "moon", **LOCAL, "participants": 3}),
     "fedproto": _case(SERVER, NORMED, {"kind": "fedproto", **LOCAL, "participants": 3, "predict": "nearest"}),
-    "ifca": _case(SERVER, NORMED, {"kind": "ifca", **LOCAL, "participants": 3}),
+    "ifca": _case(SERVER, NORMED, {"kind": "ifca", **LOCAL, "participants": 3, "spread": 0.1}),
     "dfedavg": _case(RING, LOGISTIC, {"kind": "dfedavg", "eta": 0.05, "momentum": 0.5, "batch": FEW}),
     "local_only": _case(SERVER, NETWORK, {"kind": "local_only", **LOCAL, "batch": EPOCH, "participants": 3}),
     "local_only on a ring": _case(RING, LOGISTIC, {"kind": "local_only", **LOCAL}),

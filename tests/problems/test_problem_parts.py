@@ -67,19 +67,14 @@ class Averaging(fedsim.Problem):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("term", [{}, L1])
-def test_a_term_hides_nothing_of_a_custom_problem(term, tmp_path):
-    """A custom problem is checked with and without a term, and a note says that the term replaces its prox."""
-    result = fedsim.run(
-        topology={"kind": "ring", "n": 4},
-        problem={"kind": Averaging, "data": {"kind": "diabetes"}, **term},
-        algorithm={"kind": "dproxsgt", "eta": 0.1},
-        schedule={"horizon": 1},
-        folder=tmp_path,
-    )
-    notes = " ".join(result.facts["notes"])
-    assert "engine.block" in notes
-    assert ("replaces the methods prox" in notes) == bool(term)
+def test_a_term_hides_nothing_of_a_custom_problem(tmp_path):
+    """It must not replace the problem's own prox."""
+    problem = {"kind": Averaging, "data": {"kind": "diabetes"}}
+    sections = {"topology": {"kind": "ring", "n": 4}, "algorithm": {"kind": "dproxsgt", "eta": 0.1}}
+    with pytest.raises(fedsim.InputError, match="would replace the methods prox and composite of Averaging"):
+        fedsim.check(sections, problem=problem | L1, schedule={"horizon": 1})
+    result = fedsim.run(sections, problem=problem, schedule={"horizon": 1}, folder=tmp_path)
+    assert "engine.block" in " ".join(result.facts["notes"])
 
 
 @pytest.mark.slow

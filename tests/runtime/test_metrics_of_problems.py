@@ -38,12 +38,14 @@ def section(keys, **arguments):
         ("nonzeros", {"composite": L1}, {}, False),
     ],
 )
-def test_a_note_says_which_metric_of_a_built_in_name_is_recorded(name, keys, arguments, is_own):
-    """It is the problem's if the built-in one does not exist. Another name gets no note."""
-    result = run(section(keys, metrics={name: lambda x: 0.25, "mine": lambda x: 0.5}, **arguments))
-    (note,) = (note for note in result.facts["notes"] if "built-in name" in note)
-    assert f"{name!r} has a built-in name, and the column has {'your' if is_own else 'the built-in'} values" in note
-    assert (result.last(name) == 0.25) == is_own
+def test_a_metric_only_has_a_built_in_name_if_that_metric_cannot_exist(name, keys, arguments, is_own):
+    """Otherwise, it is an error."""
+    problem = section(keys, metrics={name: lambda x: 0.25}, **arguments)
+    if is_own:
+        assert run(problem).last(name) == 0.25
+    else:
+        with pytest.raises(fedsim.InputError, match=f"its metric {name!r} has the name of a built-in column"):
+            run(problem)
 
 
 @pytest.mark.parametrize(("keys", "maximised"), [({}, []), ({"L": 2, "mu": 2}, ["x"])])

@@ -1,8 +1,9 @@
-"""A number that is both a name and another position keeps its released reading, and gets a note."""
+"""A number that is both a name and another position is an error, and a text names the site."""
 
 import networkx as nx
 import pandas as pd
 import pytest
+import torch
 from support.runs import prepared_run
 
 import fedsim
@@ -29,15 +30,35 @@ def notes(scenario):
     return list(notes_on_numbers(prepared_run(scenario)))
 
 
-def test_an_ambiguous_number_names_its_site(tmp_path):
-    """A cluster takes the names of the graph, and an attack takes positions. Sites from 0 leave no doubt."""
-    slow = {"cluster": {"compute": {"gradient_seconds": 1, "speed": {"nodes": {"2": 0.1}}}, "links": {"upload": 1}}}
-    scenario = with_sites(tmp_path, [1, 2, 3])
-    assert "cluster.compute.speed.nodes: 2 selects the site '3'" in notes(scenario | slow)[0]
-    assert "2 selects the site '2'" in notes(scenario | slow | {"topology": nx.cycle_graph([1, 2, 3])})[0]
-    attack = {"adversary": {"kind": "sign_flip", "nodes": [1]}}
-    assert "adversary.nodes: 1 selects the site '2'" in notes(scenario | attack)[0]
-    assert not notes(with_sites(tmp_path, [0, 1, 2]) | slow)
+def selections(node):
+    cluster = {"compute": {"gradient_seconds": 1, "speed": {"nodes": {node: 0.1}}}, "links": {"upload": 1}}
+    gossip = {"algorithm": {"kind": "gossip_sgd", "step": 0.01}}
+    rates = gossip | {"schedule": {"horizon": 1, "node_rates": {"nodes": {node: 0.1}}}}
+    return [
+        ({"cluster": cluster}, lambda p: p.platform.gradient_seconds.argmax()),
+        (rates, lambda p: p.pacing.speeds.mean.argmax()),
+        ({"adversary": {"nodes": [node]}}, lambda p: p.setting.adversary.bad(3).argmax()),
+    ]
+
+
+@pytest.mark.parametrize("graph", [{"kind": "ring", "n": 3}, nx.cycle_graph([1, 2, 3])])
+def test_an_ambiguous_number_is_an_error_and_a_text_names_its_site(tmp_path, graph):
+    """The error shows both texts. Sites from 0 leave no doubt."""
+    for sections, _ in selections(2):
+        with pytest.raises(fedsim.InputError, match=r'nodes: the number 2 could be .*: "2" or "3"'):
+            prepared_run(with_sites(tmp_path, [1, 2, 3]) | {"topology": graph} | sections)
+        prepared_run(with_sites(tmp_path, [0, 1, 2]) | sections)
+    for text, position in ("2", 1), ("#2", 2), (3, 2):
+        for sections, selected in selections(text):
+            assert selected(prepared_run(with_sites(tmp_path, [1, 2, 3]) | {"topology": graph} | sections)) == position
+
+
+def test_a_named_attacker_poisons_its_own_records(tmp_path):
+    """The names are only known from the data that the attack changes."""
+    scenario = with_sites(tmp_path, ["b", "a", "c"], kind="logistic")
+    pd.DataFrame({"site": [*"bac"], "a": [1, 2, 4], "y": [0, 0, 1]}).to_csv(tmp_path / "sites.csv", index=False)
+    attack = {"nodes": ["b"], "records": {"kind": "flip_labels"}}
+    assert prepared_run(scenario | {"adversary": attack}).problem.labels.tolist() == [-1, 1, 1]
 
 
 def test_a_list_gets_a_note_if_client10_precedes_client2(tmp_path):
@@ -49,11 +70,15 @@ def test_a_list_gets_a_note_if_client10_precedes_client2(tmp_path):
     assert not notes(with_sites(tmp_path, ["client1", "client2", "client3"], weights=[1, 2, 3]))
 
 
-def test_export_names_the_site_that_it_takes(tmp_path, capsys):
-    """It also gives the number of the other one."""
+def test_a_model_is_selected_by_a_text(tmp_path):
+    """On the command line, the text keeps its quotes."""
     run = fedsim.run(with_sites(tmp_path, [1, 2, 3]), folder=tmp_path / "run")
-    export(run.folder, tmp_path / "model.pt", node="2")
-    assert "selects the client '3'. For the client '2', use --node 1" in capsys.readouterr().err
+    for select in lambda: run.model(2), lambda: export(run.folder, tmp_path / "model.pt", node="2"):
+        with pytest.raises(fedsim.InputError, match='"2" or "3"'):
+            select()
+    export(run.folder, tmp_path / "model.pt", node='"2"')
+    assert torch.load(tmp_path / "model.pt")["x"].tolist() == run.model("2").tolist() == run.model("#1").tolist()
+    assert run.coefficients("2").tolist() != run.coefficients("3").tolist()
 
 
 @pytest.mark.parametrize(("graph", "n_notes"), [(SHUFFLED, 1), (nx.cycle_graph(4), 0)])

@@ -191,7 +191,7 @@ def remarks_on_numbers(key: str, levels: Sequence[str], advice_on_codes: str) ->
     fact = f"data: column {key!r} has numbers and text"
     advice = f"If it has amounts, correct or empty these cells{advice_on_codes}"
     text = f"{fact} such as {example!r}, so each of its {len(levels)} values is a category. {advice}"
-    return [Note(text, f"{fact}, so each of its values is a category. {advice}")]
+    return [Note(text, f"{fact}, so each of its values is a category. {advice}", doubt="mixed_column")]
 
 
 def total_row(columns: Mapping[str, NDArray[Any]]) -> list[str]:
@@ -203,7 +203,13 @@ def total_row(columns: Mapping[str, NDArray[Any]]) -> list[str]:
         names_a_total = isinstance(last, str) and TOTAL.fullmatch(last)
         if names_a_total and np.count_nonzero(values == last) == 1:
             doubt = "may be a total. If so, delete it from the file"
-            return [Note(f"data: the last record begins with {last!r} and {doubt}", f"data: the last record {doubt}")]
+            return [
+                Note(
+                    f"data: the last record begins with {last!r} and {doubt}",
+                    f"data: the last record {doubt}",
+                    doubt="total_row",
+                )
+            ]
     return []
 
 

@@ -129,10 +129,11 @@ def test_errors_name_the_class_that_can_do_it(message):
 
 
 @without_trials
-def test_an_unused_term_or_metric_gets_a_note():
+def test_an_unused_term_is_an_error_and_an_unused_metric_gets_a_note():
     """The class gets no prox, although it declares one, and its `state_metrics` is never called."""
     algorithm = changed(proximal=True, state_metrics=lambda self, v, f: {})
-    (facts,) = fedsim.check(SCENARIO | WITH_L1, algorithm=algorithm)
+    with pytest.raises(fedsim.InputError, match="Mine has no proximal step and would ignore the term"):
+        fedsim.check(SCENARIO | WITH_L1, algorithm=algorithm)
+    (facts,) = fedsim.check(SCENARIO, algorithm=algorithm)
     notes = " ".join(facts["warnings"])
-    assert "problem.composite: Mine declares proximal" in notes
     assert "state_metrics of Mine is not recorded" in notes

@@ -1,0 +1,142 @@
+"""Default settings give the right result or an error, where a wrong one would be easy to overlook."""
+
+import numpy as np
+import pytest
+import torch
+from support.runs import prepared_run
+
+import fedsim
+from fedsim.runtime.observing.custom_scores import CustomScore
+from fedsim.scenario.load import load_study
+from fedsim.study.plan import fitted_to_problem
+
+RING = {"kind": "ring", "n": 4}
+SERVER = {"kind": "server", "n": 2}
+TOO_FAST = {
+    "topology": SERVER,
+    "problem": {"kind": "quadratic", "centres": [[1.0], [3.0]]},
+    "algorithm": {"kind": "fedavg", "lr": 2.2, "local_steps": 1},
+    "schedule": {"horizon": 30},
+}
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.slow
+def test_a_loss_that_keeps_growing_is_a_divergence():
+    """A run, its repetition by `resume`, and a study raise an error that has the results."""
+    for call in lambda: fedsim.run(TOO_FAST, folder="run"), lambda: fedsim.resume("run"):
+        with pytest.raises(fedsim.Diverged, match=r"loss grew from 2.5 to .*: the run diverges") as caught:
+            call()
+        assert caught.value.result.outcome == "diverged"
+    with pytest.raises(fedsim.Diverged) as caught:
+        fedsim.run(TOO_FAST, variants={"fast": {}, "slow": {"algorithm.lr": 0.5}})
+    assert [run.outcome for run in caught.value.result.runs] == ["diverged", "finished"]
+
+
+@pytest.mark.slow
+def test_a_noise_floor_and_a_moving_target_are_no_divergence():
+    """Both raise the loss more than tenfold."""
+    X = np.random.default_rng(0).normal(size=(400, 3))
+    private = {
+        "problem": {"kind": "least_squares", "data": (X, 0.01 * X[:, 0])},
+        "algorithm": {"kind": "dp_gd", "eta": 0.2, "clip_grad": 5},
+        "privacy": {"epsilon": 1, "delta": 1e-5, "relation": "zero_out"},
+    }
+    moving = {
+        "problem": fedsim.Formula(lambda node, x, round: (x - node) @ (x - node) + 2.0**round, 2, {"x": 1}),
+        "algorithm": {"kind": "fedavg", "lr": 0.1},
+    }
+    for sections in private, moving:
+        result = fedsim.run(TOO_FAST | sections, record={"metrics": ["loss"]})
+        assert result.last("loss") > 10 * result.metrics["loss"][0]
+        assert result.outcome == "finished"
+        assert "diverges" not in str(result.facts["notes"])
+
+
+@pytest.mark.slow
+def test_a_matrix_that_is_not_symmetric_gets_no_advice_of_smaller_steps():
+    """They diverge, too."""
+    sections = {"topology": {"kind": "exponential", "n": 16, "directed": True}, "problem": {"kind": "quadratic"}}
+    with pytest.raises(fedsim.Diverged, match=r"not symmetric.*Use symmetric weights") as caught:
+        fedsim.run(sections, algorithm={"kind": "nids", "eta": 0.001}, schedule={"horizon": 300})
+    assert not caught.value.advice
+
+
+@pytest.mark.parametrize("outputs", [[1.0, 2.5, 2.0, 7.0], [0.0] * 4])
+@pytest.mark.parametrize("labels", [[1.0, 2.0, 4.0, 8.0], [3.0] * 4])
+def test_a_score_in_numpy_pairs_each_output_with_its_label(outputs, labels):
+    """Correct scores keep their values, also if the order of the labels does not affect them."""
+    o, y = np.array(outputs), np.array(labels)
+    cases = [
+        (lambda o, y: np.abs(o.numpy() - y.numpy()).sum(), np.abs(o - y).sum()),
+        (lambda o, y: np.abs(np.asarray(o)[:, 0] - np.asarray(y)).sum(), np.abs(o - y).sum()),
+        (lambda o, y: y.numpy()[np.argsort(o.numpy()[:, 0])[-2:]].sum(), y[np.argsort(o)[-2:]].sum()),
+        (lambda o, y: o.numpy().mean() - y.numpy().mean(), o.mean() - y.mean()),
+    ]
+    for function, expected in cases:
+        assert CustomScore("mine", function)(torch.tensor(o)[:, None], torch.tensor(y)) == pytest.approx(expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["gossip_sgd", "a2cid2"])
+def test_gossip_on_unequal_nodes_minimises_the_plain_mean(kind):
+    """`false` gives the published bias towards the fast nodes."""
+    sections = {"topology": RING, "problem": {"kind": "quadratic", "centres": [[0.0], [10.0]] * 2}}
+    schedule = {"horizon": 4000, "node_rates": [1, 0.25] * 2}
+    for keys, expected in ({}, 5), ({"equalise_speeds": False}, 2):
+        result = fedsim.run(sections, algorithm={"kind": kind, "step": 0.005, **keys}, schedule=schedule)
+        assert result.model()[0] == pytest.approx(expected, abs=0.5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, "sdp"),
+        ({"rates": {"kind": "uniform"}}, "uniform"),
+        ({"baselines": ["gossip_sgd"]}, None),
+        ({"topology": {"kind": "ring", "n": 2001}}, None),
+    ],
+)
+def test_all_gossip_gets_optimal_rates_if_dadao_is_a_baseline(changes, expected):
+    """The scenario's rates win, and the graph must suit the solver."""
+    scenario = {
+        "topology": {"kind": "barbell", "clique": 3},
+        "problem": {"kind": "quadratic", "dim": 2},
+        "algorithm": {"kind": "a2cid2"},
+        "baselines": ["dadao", "nids"],
+        "select": {"to": "distance=1e-4", "cost": "communications", "budget": 100},
+    }
+    for run in fitted_to_problem(load_study(scenario | changes)).runs:
+        assert (run.rates or {}).get("kind") == (None if run.variant == "nids" else expected)
+
+
+def test_a_share_of_participants_is_an_error():
+    """1.0 would be a single client."""
+    with pytest.raises(fedsim.InputError, match=r"algorithm.participants: got 1.0"):
+        load_study(TOO_FAST, overrides=["algorithm.participants=1.0"])
+
+
+def test_a_custom_problem_confirms_its_equal_weights_for_federated_averaging():
+    """Other methods do not weight records, and their use of the problem confirms nothing."""
+    problem = fedsim.Formula(lambda node, x: x.square().expand(1 + node), 2, {"x": 1}, records=[1, 2])
+    prepared_run(TOO_FAST | {"problem": problem, "algorithm": {"kind": "allreduce_sgd", "eta": 0.1}})
+    assert problem.scale.tolist() == [1, 1]
+    with pytest.raises(fedsim.InputError, match=r"To confirm equal weights, set scale = np.ones\(n\)"):
+        prepared_run(TOO_FAST | {"problem": problem})
+    problem.scale = np.ones(2)
+    prepared_run(TOO_FAST | {"problem": problem})
+
+
+def test_a_recording_with_negative_numbers_says_what_it_holds():
+    """They are usually logits."""
+    np.save("scores.npy", np.random.default_rng(0).normal(size=(20, 4)))
+    problem = {"kind": "router_scores", "file": "scores.npy"}
+    replay = TOO_FAST | {"algorithm": {"kind": "router_replay"}}
+    with pytest.raises(fedsim.InputError, match=r"problem.file_holds: missing"):
+        prepared_run(replay | {"problem": problem})
+    prepared_run(replay | {"problem": problem | {"file_holds": "scores"}})
