@@ -12,6 +12,7 @@ from fedsim.cli.job import is_rank_zero
 from fedsim.system.compilation import WAITING
 
 MESSAGE = "Compiling numerical code can take a minute. Later runs reuse it, except for a custom loss."
+WAITING_MESSAGE = "Another process compiles numerical code that this one needs. It waits for at most 30 seconds."
 SECONDS_BEFORE_MESSAGE = 0.5  # seconds of compilation after which the message is shown
 
 
@@ -47,9 +48,18 @@ def compilation_explained(tell: Callable[[str], None] | None) -> Iterator[None]:
             if not self.nesting_depth:
                 self.finished_seconds += time.perf_counter() - self.outermost_start_time
 
-    timer = CompilationTimer()
-    # Only rank 0 shows the message, but another rank may do all the compiling.
-    with event.install_listener("numba:compile", timer), event.install_listener(WAITING, timer):
+    class Waiting(event.Listener):
+        has_told = False
+
+        def on_start(self, event: Any) -> None:
+            if not self.has_told:
+                self.has_told = True
+                tell(WAITING_MESSAGE)
+
+        def on_end(self, event: Any) -> None:
+            """The wait has no event at its end."""
+
+    with event.install_listener("numba:compile", CompilationTimer()), event.install_listener(WAITING, Waiting()):
         yield
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-WAITING = "fedsim:waiting"  # the event in numba's registry while another process compiles a kernel for this one
+WAITING = "fedsim:waiting"  # numba's event if this process has waited for another one to compile a kernel
 
 
 class Compilation:

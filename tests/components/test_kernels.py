@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import errno
+import math
+import signal
 import sys
+import tempfile
 import threading
 import time
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 
 import numba
+import pytest
+from filelock import FileLock
 from numba.core.caching import Cache, IndexDataCacheFile
 
+from fedsim.cli.compilation import WAITING_MESSAGE, compilation_explained
+from fedsim.files import user
+from fedsim.parallel.signals import handled_by
 from fedsim.system import kernels
 
 CALLED = "from numba import njit\n\n@njit\ndef called(x):\n    return x + {}\n"
@@ -49,8 +58,12 @@ def test_functions_are_compiled_again_if_code_of_other_files_has_changed(tmp_pat
         assert sum(function.stats.cache_hits.values()) == saved
 
 
-def test_processes_that_save_kernels_at_the_same_time_do_not_mix_them_up(tmp_path, monkeypatch):
-    """Each function is read as it was saved, although both start with an empty index."""
+def files_in(folder, stamp="source"):
+    return kernels._CheckedFiles(IndexDataCacheFile(str(folder), "kernel", stamp))
+
+
+def test_hosts_that_save_kernels_at_the_same_time_do_not_mix_them_up(tmp_path, monkeypatch):
+    """Both start with an empty index, and have no common lock. An entry is then right or missing."""
     save = IndexDataCacheFile._save_index
 
     def slowly(self, overloads):
@@ -58,16 +71,84 @@ def test_processes_that_save_kernels_at_the_same_time_do_not_mix_them_up(tmp_pat
         save(self, overloads)
 
     monkeypatch.setattr(IndexDataCacheFile, "_save_index", slowly)
-    files = {
-        name: kernels._LockedFiles(IndexDataCacheFile(str(tmp_path), "kernel", "source"))
-        for name in ("float32", "float64")
-    }
-    threads = [threading.Thread(target=file.save, args=(name, f"code of {name}")) for name, file in files.items()]
+    names = "float32", "float64"
+    threads = [threading.Thread(target=files_in(tmp_path).save, args=(name, f"code of {name}")) for name in names]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert {name: file.load(name) for name, file in files.items()} == {name: f"code of {name}" for name in files}
+    for name in names:
+        assert files_in(tmp_path).load(name) in (None, f"code of {name}")
+        files_in(tmp_path).save(name, f"code of {name}")
+    assert [files_in(tmp_path).load(name) for name in names] == [f"code of {name}" for name in names]
+
+
+def test_a_failed_save_after_an_update_does_not_bring_back_the_old_code(tmp_path, monkeypatch):
+    """A full disk has room for the small index, but not for the code. A later save removes the old file."""
+    files_in(tmp_path, "old").save("key", "old code")
+    open_for_write = IndexDataCacheFile._open_for_write
+
+    def without_room(self, path):
+        if str(path).endswith(".nbc"):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return open_for_write(self, path)
+
+    with monkeypatch.context() as full:
+        full.setattr(IndexDataCacheFile, "_open_for_write", without_room)
+        with pytest.raises(OSError, match="No space"):
+            files_in(tmp_path, "new").save("key", "new code")
+    assert files_in(tmp_path, "new").load("key") is None
+    files_in(tmp_path, "new").save("key", "new code")
+    assert files_in(tmp_path, "new").load("key") == "new code"
+    assert len([*tmp_path.glob("*.nbc")]) == 1
+
+
+@pytest.mark.parametrize("ending", ["nbi", "nbc"])
+@pytest.mark.parametrize("damage", [lambda content: b"", lambda content: content[:-3], lambda content: content.upper()])
+def test_a_damaged_entry_counts_as_missing_and_is_replaced(ending, damage, tmp_path):
+    """A power cut may leave such files."""
+    files_in(tmp_path).save("key", "code")
+    (file,) = tmp_path.glob(f"*.{ending}")
+    file.write_bytes(damage(file.read_bytes()))
+    assert files_in(tmp_path).load("key") is None
+    files_in(tmp_path).save("key", "code")
+    assert files_in(tmp_path).load("key") == "code"
+
+
+@pytest.fixture
+def held_lock(tmp_path, monkeypatch):
+    """Another process holds the lock "held", and never continues."""
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(kernels, "_has_given_up", False)
+    with FileLock(tmp_path / f"fedsim-{user()}-held.lock"):
+        yield
+
+
+@pytest.mark.usefixtures("held_lock")
+def test_a_process_only_waits_once_for_a_suspended_compiler(monkeypatch):
+    """It says so, and then compiles by itself."""
+    monkeypatch.setattr(kernels, "SECONDS_BEFORE_MESSAGE", 0.0)
+    monkeypatch.setattr(kernels, "MOST_SECONDS_OF_WAIT", 0.15)
+    told = []
+    with compilation_explained(told.append), kernels.one_at_a_time("held"):
+        assert told == [WAITING_MESSAGE]
+    monkeypatch.setattr(kernels, "MOST_SECONDS_OF_WAIT", math.inf)
+    with kernels.one_at_a_time("held"):
+        pass
+
+
+@pytest.mark.usefixtures("held_lock")
+def test_a_signal_ends_the_wait_and_reaches_its_handler(monkeypatch):
+    """The handler of a run only remembers it."""
+    monkeypatch.setattr(kernels, "MOST_SECONDS_OF_WAIT", math.inf)
+    monkeypatch.setattr(kernels, "SECONDS_BEFORE_MESSAGE", -1.0)
+    remembered = []
+    with (
+        handled_by(lambda number, _: remembered.append(number), signal.SIGTERM),
+        compilation_explained(lambda _: signal.raise_signal(signal.SIGTERM)),
+        kernels.one_at_a_time("held"),
+    ):
+        assert remembered == [signal.SIGTERM]
 
 
 def test_the_cache_of_other_code_is_that_of_numba():

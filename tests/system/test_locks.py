@@ -23,6 +23,7 @@ SCENARIO = {
 @pytest.fixture(autouse=True)
 def unknown_file_system(monkeypatch):
     monkeypatch.setattr(locks, "_can_lock_by_device", {})
+    monkeypatch.setattr(locks, "_reported_devices", set())
 
 
 def taken_by_another(folder):
