@@ -18,7 +18,7 @@ import numpy as np
 
 from fedsim.api.frozen import field_values
 from fedsim.api.problem import Problem, refuse_undeclared, smooth_part
-from fedsim.components import factory, open_files
+from fedsim.components import factory
 from fedsim.data.record_lists import Parts
 from fedsim.data.table import Data
 from fedsim.errors import InputError
@@ -92,7 +92,6 @@ def custom_problem(
     if taken is None:
         notes += _fill_in_constants(problem, spec)
     vars(problem)[_NOTES] = notes
-    open_files.watch(problem)
     return problem
 
 

@@ -5,6 +5,7 @@ import json
 import os
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 
 import numpy as np
@@ -24,7 +25,7 @@ PLAIN = {
     "checkpoint": {"every": 1},
 }
 LOGGING = """
-import csv, gzip, os
+import collections, csv, gzip, os, zipfile
 from dataclasses import dataclass
 from fedsim.algorithms.extra import Extra
 import shared_log
@@ -35,6 +36,10 @@ LOG = open("variable.log", "a")
 ROWS = csv.DictWriter(open("unnamed.log", "a"), ["k"])
 OTHERS = {"log": open("entry.log", "a")}
 ZIPPED = gzip.open(f"{os.getpid()}-{os.urandom(4).hex()}.gz", "wt")
+ARCHIVE = zipfile.ZipFile(f"{os.getpid()}-{os.urandom(4).hex()}.zip", "w")
+MANY = [open(os.devnull) for _ in range(100)] + [open("many.log", "a")]
+LAZY = collections.defaultdict(lambda: open("lazy.log", "a"))
+closure = (lambda file: lambda k: print(k, file=file))(open("closure.log", "a"))
 
 @dataclass(frozen=True)
 class Mine(Extra):
@@ -42,8 +47,10 @@ class Mine(Extra):
 
     async def round(self, s, k, f, rng):
         with open("direct.log", "a") as direct:
-            for file in (direct, LOG, self.log, shared_log.LOG, ZIPPED, OTHERS["log"]):
+            for file in (direct, LOG, self.log, shared_log.LOG, ZIPPED, OTHERS["log"], MANY[-1], LAZY[0]):
                 print(k, file=file)
+        closure(k)
+        ARCHIVE.writestr(os.urandom(8).hex(), f"{k}\\n")
         ROWS.writerow({"k": k})
         return await super().round(s, k, f, rng)
 """
@@ -123,7 +130,7 @@ def test_open_files_are_complete_after_a_command(study):
 
     expected = sorted(Path("direct.log").read_text().split())
     assert len(expected) >= 4
-    for name in ("variable", "class", "unnamed", "entry"):
+    for name in ("variable", "class", "unnamed", "entry", "many", "lazy", "closure"):
         assert sorted(Path(f"{name}.log").read_text().split()) == expected
     assert sorted(set(Path("imported.log").read_text().split())) == [*sorted(set(expected)), "header"]
     assert sorted(Path("imported.log").read_text().replace("header", "").split()) == expected
@@ -131,6 +138,11 @@ def test_open_files_are_complete_after_a_command(study):
         sorted(word for file in Path().glob("*.gz") for word in gzip.decompress(file.read_bytes()).decode().split())
         == expected
     )
+    in_archives = []
+    for file in Path().glob("*.zip"):
+        with zipfile.ZipFile(file) as archive:
+            in_archives += [archive.read(name).decode().strip() for name in archive.namelist()]
+    assert sorted(in_archives) == expected
     if study:
         assert len(Path("executions").read_text()) <= 3 * (len(fedsim.load("out").cells) + 2)
 

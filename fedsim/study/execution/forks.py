@@ -59,7 +59,8 @@ class Fork:
         self.returncode: int | None = None
         self._wait_lock = threading.Lock()
         self._register_parent_ends()
-        open_files.flush()  # Otherwise, the copy would write the same buffers again.
+        if open_files.has_custom_code_run:
+            open_files.flush()  # Otherwise, the copy would write the same buffers again.
         # Since version 3.12, Python warns of any other thread. `may_fork` has excluded those that the copy would need.
         with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
             self.pid = os.fork()
