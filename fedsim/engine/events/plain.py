@@ -7,7 +7,8 @@ one row).
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from itertools import compress
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
@@ -322,11 +323,11 @@ def _ordered_product(matrix: Reals, used: NDArray[np.bool_], v: Reals) -> Reals:
     The terms are added from left to right, as in the compiled code, so that both round in exactly the same way.
     """
     out = np.empty(v.shape)
-    for a, row in enumerate(matrix):
-        first_column, *other_columns = np.flatnonzero(used[a])
-        out[a] = row[first_column] * v[first_column]
+    for total, row, is_used in zip(out, matrix, used.tolist(), strict=True):
+        first_column, *other_columns = compress(range(len(v)), is_used)
+        total[:] = row[first_column] * v[first_column]
         for column in other_columns:
-            out[a] += row[column] * v[column]
+            total += row[column] * v[column]
     return out
 
 
@@ -339,12 +340,12 @@ def _add_weighted_sum(out: Reals, weights: Reals, v: Reals) -> None:
 
 def _weighted_sum(weights: Reals, v: Reals) -> Reals:
     """Return `weights . v` in the type of `v [k, dim]`. Variables of weight 0 are not read."""
-    nonzero = np.flatnonzero(weights)
+    (nonzero,) = weights.nonzero()
     if len(nonzero) == 0:
         return np.zeros(v.shape[1], v.dtype)
-    first, others = nonzero[0], nonzero[1:]
+    first = nonzero[0]
     out = (weights[first] * v[first]).astype(v.dtype)
-    _add_weighted_sum(out, weights[others], v[others])
+    _add_weighted_sum(out, weights[first + 1 :], v[first + 1 :])
     return out
 
 
@@ -450,7 +451,8 @@ class NoisyRules:
     t: float = 0.0
 
     def of_event(self, row: int, t: float, n_earlier_gradients: int) -> Rules:
-        return replace(self, exact=self.exact.of_event(row, t, n_earlier_gradients), row=row, t=t)
+        exact = self.exact.of_event(row, t, n_earlier_gradients)
+        return NoisyRules(exact, self.deviation, self.seed, self.nodes, row, t)
 
     def flow(self, v: Reals, elapsed: float) -> None:
         self.exact.flow(v, elapsed)
