@@ -41,7 +41,7 @@ def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: 
 
 
 @addressable_kernel
-def _loss(slot, x, reals, ints, scratch):  # pragma: no cover - compiled
+def _loss(slot, x, _indices, _weights, reals, ints, scratch):  # pragma: no cover - compiled
     """Return `(x - b)' A (x - b) / 2` for the matrix A and centre b of one node.
 
     `slot` is the node's position in the caller's list of nodes. The problem is packed into two arrays:
