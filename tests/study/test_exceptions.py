@@ -12,7 +12,9 @@ import fedsim
 from fedsim.cli import progress
 from fedsim.errors import Diverged, RunError
 from fedsim.results.comparison.tables import latex
+from fedsim.scenario.load import load_study
 from fedsim.study.execution.driver import end_study
+from fedsim.study.plan import fitted_to_problem
 
 METHODS = """
 from dataclasses import dataclass
@@ -194,6 +196,13 @@ def test_a_refused_trial_does_not_use_up_the_budget(folder, axis):
     outcomes = [run.outcome for run in study.tuning.runs if run.seed == 7]
     assert "refused" in outcomes
     assert len(outcomes) - outcomes.count("refused") == 6
+
+
+@pytest.mark.parametrize(("n", "choices"), [(4, (True,)), (3, (True, False))])
+def test_a_search_has_no_choice_that_its_method_always_refuses(n, choices):
+    """NIDS needs lazy weights on a ring of four nodes, whose matrix has the eigenvalue -1/3, but not on a triangle."""
+    sections = STUDY | {"topology": {"kind": "ring", "n": n}, "algorithm": {"kind": "nids"}}
+    assert fitted_to_problem(load_study(sections)).axes["nids"]["algorithm.lazy"] == choices
 
 
 def test_redirected_output_gets_lines_of_progress_while_a_run_lasts(monkeypatch, capfd):
