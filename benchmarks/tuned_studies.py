@@ -28,6 +28,7 @@ from typing import Any
 os.environ["OMP_NUM_THREADS"] = "1"  # NumPy reads it when it is imported.
 
 import numpy as np
+import yaml
 
 import fedsim
 from benchmarks import plain_studies
@@ -157,9 +158,9 @@ def write_fair(folder: Path, n_rows: int | None = None) -> None:
     table.to_csv(folder / "tumours.csv", index=False, float_format="%.6g")
 
 
-def seconds_of_fair(folder: Path, *options: str) -> float:
+def seconds_of_fair(folder: Path, *options: str, scenario: str = "fair.yaml") -> float:
     """Return the CPU seconds of the guide's command with this version."""
-    command = [sys.executable, "-m", "fedsim", "run", "fair.yaml", *options]
+    command = [sys.executable, "-m", "fedsim", "run", scenario, *options]
     environment = os.environ | {"PYTHONPATH": str(Path(fedsim.__file__).resolve().parents[1])}
     return cpu_seconds(lambda: subprocess.run(command, cwd=folder, env=environment, check=True, capture_output=True))[0]
 
@@ -169,6 +170,30 @@ def fair_large(folder: Path) -> dict[str, Any]:
     write_fair(folder, MANY_RECORDS)
     seconds_of_fair(folder, "--short", "select.trials=1", "schedule.horizon=2", "--folder", "warm")
     return {"seconds": seconds_of_fair(folder, "--folder", "fair"), "digest": fedsim.load(folder / "fair").digest}
+
+
+def fair(folder: Path) -> dict[str, Any]:
+    """Run the guide's study with one baseline, after a tiny form of it has compiled the code."""
+    write_fair(folder)
+    seconds_of_fair(folder, "--short", "select.trials=1", "schedule.horizon=2", "--folder", "warm")
+    ours = seconds_of_fair(folder, "baselines=[nids]", "--folder", "fair")
+    return {"seconds": ours, "digest": fedsim.load(folder / "fair").digest}
+
+
+def cells(folder: Path, _old: Path | None) -> None:
+    """Compare commands that sweep the guide's method in a file over 150 and over 15 step sizes."""
+    write_fair(folder)
+    method = yaml.safe_load((folder / "fair.yaml").read_text(encoding="utf-8"))["algorithm"]["kind"]
+
+    def seconds_of(n_cells: int, name: str) -> float:
+        sweep = {"algorithm.lr": np.geomspace(0.001, 0.1, n_cells).tolist()}
+        sections = {"topology": RING, "problem": CANCER, "algorithm": {"kind": method}, "schedule": {"horizon": 10}}
+        (folder / "cells.yaml").write_text(json.dumps(sections | {"sweep": sweep}), encoding="utf-8")
+        return seconds_of_fair(folder, "--no-plot", "--folder", name, scenario="cells.yaml")
+
+    seconds_of(2, "warm")
+    few, many = seconds_of(15, "few"), seconds_of(150, "many")
+    report("150 cells of a method in a file, against 15", many, few)
 
 
 def fair_again(folder: Path) -> dict[str, Any]:
@@ -306,6 +331,8 @@ ALL = {
     "mlp": partial(against_old, "mlp", partial(timed, mlp)),
     "seconds": partial(against_old, "seconds", partial(timed, seconds)),
     "network": partial(against_old, "network", partial(timed, network)),
+    "cells": cells,
+    "fair": partial(against_old, "fair", fair),
     "fair_large": partial(against_old, "fair_large", fair_large),
     "fair_again": partial(against_old, "fair_again", fair_again),
     "fair_waits": partial(against_old, "fair_waits", fair_waits),

@@ -31,7 +31,7 @@ def always_sparse(monkeypatch):
 
 
 def scenario(problem, features, labels, algorithm=None, n=4, topology="ring"):
-    task = "regression" if problem["kind"] in ("ridge", "least_squares") else "classification"
+    task = "regression" if problem["kind"] in ("ridge", "least_squares", "linear") else "classification"
     return {
         "topology": {"kind": topology, "n": n},
         "problem": {**problem, "data": (features, labels, {"task": task})},
@@ -65,6 +65,22 @@ def test_runs_equal_those_on_dense_features(kind, algorithm, tmp_path):
 
 
 @pytest.mark.slow
+def test_values_on_minibatches_and_mu_equal_those_of_dense_features():
+    """The records of a `linear` problem add their curvature to mu, and a value only counts the sampled records."""
+    features, labels = records(dim=6, has_unused=False)
+    labels = labels + features[:, 0]
+    section = {"kind": "linear", "loss": "squared", "l2": 0.01}
+    dense, of_sparse = (built(section, form, labels, n=3) for form in (features, sparse.csr_array(features)))
+    assert sparse.issparse(of_sparse.features)
+    assert of_sparse.mu.tolist() == dense.mu.tolist()
+    assert dense.mu.min() > 0.02
+    points = torch.tensor(np.random.default_rng(0).normal(size=(1, 3, 6)))
+    batch = fedsim.Minibatch(np.array([[7, 2, 9, 2, 0]]), np.array([[0.1, 0.2, 0.3, 0.4, 0]]))
+    assert of_sparse.sampled_values(points, np.array([1]), batch).equal(
+        dense.sampled_values(points, np.array([1]), batch)
+    )
+
+
 def test_a_libsvm_file_with_unused_features_runs_and_resumes(tmp_path):
     """It needs no further key, and the loss at the start is log 2."""
     dump_svmlight_file(*records(), str(tmp_path / "a.svm"), zero_based=False)
