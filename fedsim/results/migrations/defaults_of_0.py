@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -27,15 +28,32 @@ def with_defaults(sections: dict[str, Any], base: Path) -> dict[str, Any]:
         sections = sections | {"privacy": privacy | {"secure_noise": False}}
     # These replace the defaults of a table, which had none.
     sections = sections | {"problem_defaults": _problem_defaults(sections.get("problem"))}
-    if isinstance(algorithm := sections.get("algorithm"), Mapping):
-        sections["algorithm"] = _ALGORITHM_KEYS.get(str(algorithm.get("kind")), {}) | dict(algorithm)
-        if isinstance(count := algorithm.get("participants"), float) and count.is_integer():
-            sections["algorithm"]["participants"] = int(count)
+    if "algorithm" in sections:
+        sections["algorithm"] = _with_algorithm_defaults(sections["algorithm"], base)
     if isinstance(attack := sections.get("adversary"), Mapping):
         sections["adversary"] = _with_positions(attack, below=math.inf)
     if n_nodes := _number_of_unnamed_nodes(sections.get("topology")):
         sections |= {key: _with_positions(sections[key], n_nodes) for key in ("cluster", "schedule") if key in sections}
     return sections
+
+
+def _with_algorithm_defaults(section: Any, base: Path) -> Any:
+    """Return the section or the object of a method, also of a custom subclass, without the later value `auto`."""
+    from fedsim.scenario.learning_rate import algorithm_class  # It loads torch, which reading results does not need.
+
+    cls = algorithm_class(section, base) or object
+    method = getattr(section, "value", cls)
+    keys = {
+        key: value
+        for parent in cls.__mro__
+        for key, value in _ALGORITHM_KEYS.get(vars(parent).get("kind", ""), {}).items()
+        if getattr(method, key, None) == "auto"
+    }
+    if not isinstance(section, Mapping):
+        return replace(section, value=method.derived(**keys)) if keys and method is not cls else section
+    if isinstance(count := section.get("participants"), float) and count.is_integer():
+        section = {**section, "participants": int(count)}
+    return keys | dict(section)
 
 
 def _problem_defaults(problem: Any) -> dict[str, Any]:
