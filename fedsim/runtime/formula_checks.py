@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch.overrides import TorchFunctionMode
 
-from fedsim.api.problem import Nodes, Problem
+from fedsim.api.problem import Minibatch, Nodes, Problem
 from fedsim.errors import InputError
 from fedsim.problems.formula import TILES_DIFFER, Formula, formulas_of
 from fedsim.system.debuggers import unseen
@@ -82,10 +82,12 @@ def refuse_cut_gradient(problem: Problem, layout: Layout, models: Models | None 
 
 def _cut_of(formula: Formula, node: Nodes, x: torch.Tensor, direction: torch.Tensor) -> str:
     """Return the conversions of a formula at x `[1, dim]`, if differences prove that they cut its gradient."""
+    # Such a formula may have too many records for a gradient of all.
+    batch = Minibatch(np.zeros((1, 1), np.int64), np.ones((1, 1))) if "batch" in formula._keywords else None
 
     def value(step: float, conversions: _Conversions) -> float:
         with Moment(round=1), torch.enable_grad(), conversions:  # All calls get the same draws.
-            loss = formula.loss((x + step * direction).requires_grad_(), node)
+            loss = formula.loss((x + step * direction).requires_grad_(), node, batch)
         return float(loss.detach())
 
     def slope(step: float, frozen: Sequence[Any] = ()) -> float:
@@ -100,7 +102,7 @@ def _cut_of(formula: Formula, node: Nodes, x: torch.Tensor, direction: torch.Ten
         # The two differences show their own error, also at a kink or in float32.
         tolerance = 10 * abs(fine - coarse) + TOLERANCE * abs(fine) + rounding
         with Moment(round=1):
-            by_gradient = float((formula._descent_signs * formula.gradient(x, node) * direction).sum())
+            by_gradient = float((formula._descent_signs * formula.gradient(x, node, batch) * direction).sum())
         # If constant results of the conversions give the same slope, the user has cut the gradient on purpose.
         if abs(fine - by_gradient) > tolerance and abs(fine - slope(1e-4, at_x.results)) > tolerance:
             return " and ".join(at_x.names)

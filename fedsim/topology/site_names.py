@@ -7,7 +7,9 @@ from collections.abc import Iterable, Sequence
 from fedsim.errors import InputError, did_you_mean, few
 
 
-def select_nodes(key: str, written: Iterable[int | str], clients: Sequence[str], nodes: Sequence[str]) -> list[int]:
+def select_nodes(
+    key: str, written: Iterable[int | str], clients: Sequence[str], nodes: Sequence[str], advice: str = ""
+) -> list[int]:
     """Return the position of each selected node, given the names of the clients (or none) and of the graph's nodes.
 
     A text is the name of a client, or else of a node, or else a position. `"#2"` is always a position.
@@ -23,7 +25,8 @@ def select_nodes(key: str, written: Iterable[int | str], clients: Sequence[str],
         name = str(entry)
         node, *others = dict.fromkeys(each[name] for each in node_by_reading if name in each) or [None]
         if node is None:
-            raise InputError(f"{key}: node {name!r} does not exist{did_you_mean(name, sites)}. Use one of {few(sites)}")
+            hint = did_you_mean(name, [site for site in sites if not site.isdecimal()])
+            raise InputError(f"{key}: node {name!r} does not exist{hint}. {advice}Use one of {few(sites)}")
         if others and not isinstance(entry, str):
             raise InputError(
                 f"{key}: the number {name} could be the site {sites[node]!r} (position {node}) or the site"

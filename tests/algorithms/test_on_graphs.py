@@ -60,7 +60,7 @@ def test_private_methods_on_a_ring_equal_plain_loops(algorithm, tmp_path):
     A, b = rng.normal(size=(30, 3)), rng.choice([-1, 1], 30)
     np.savetxt(tmp_path / "records.csv", np.c_[A, b], delimiter=",", header="a,b,c,label", comments="")
     parts = np.split(np.arange(30), [3, 8, 12, 22])
-    data = {"kind": "csv", "file": str(tmp_path / "records.csv"), "label": "label"}
+    data = {"kind": "csv", "file": str(tmp_path / "records.csv"), "label": "label", "bias": False}
     problem = {**RECORDS, "data": data, "partition": {"kind": "listed", "records": [p.tolist() for p in parts]}}
     run = states({**algorithm, "gossip": 2}, problem, rounds=7, start={"kind": "normal"})
 

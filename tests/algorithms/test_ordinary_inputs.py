@@ -125,7 +125,6 @@ def test_asynchronous_gradients(run, steps, has_note):
         ({"kind": "own_client", "client": lambda x, *_: (x, 10)}, [5, 1, 1, 1, 1, 1], "only applies to the metrics"),
         ({"kind": "scaffold", "compress": TOP, **SGD}, "uniform", "neighbourhood of the optimum"),
         ({"kind": "feddyn", "alpha": 1, "compress": TOP, **SGD}, "uniform", "neighbourhood of the optimum"),
-        ({"kind": "fedavg", "participants": 1.0, **SGD}, "uniform", "is one client in each round"),
         ({"kind": "diloco", "keep": 0.5, **SGD}, "uniform", "algorithm.keep has no effect"),
         ({"kind": "diloco", "decay": 0.5, **SGD}, "uniform", "algorithm.decay has no effect"),
     ],

@@ -5,6 +5,7 @@ import re
 import numpy as np
 import pytest
 from support.common_problem import N, answers, player
+from support.runs import final_result
 from support.written_results import conclusion
 
 import fedsim
@@ -140,7 +141,7 @@ def test_nothing_is_concluded_from_runs_whose_nodes_drift_apart(tmp_path):
             "auto": {"algorithm": lead},
         },
     }
-    study = fedsim.run(scenario, folder=tmp_path / "study")
+    study = final_result(fedsim.run, scenario, folder=tmp_path / "study")
     plain, bold, auto = study.runs
     assert [run.outcome for run in study.runs] == ["finished", "diverged", "finished"]
     assert bold.status == "finished"

@@ -397,7 +397,8 @@ def test_numbers_are_not_taken_for_names_because_one_of_them_is_not_written_as_o
         with pytest.raises(InputError, match=f"'a' holds numbers, but '{odd}' in record 2"):
             load({"kind": "csv", "file": "t.csv", "label": "y"}, tmp_path)
     (tmp_path / "t.csv").write_text("floor,y\n1,0\n2,1\nG,0\n")
-    assert load({"kind": "csv", "file": "t.csv", "label": "y"}, tmp_path).feature_names[-1] == "floor=G"
+    with pytest.raises(InputError, match=r"text such as 'G'.*data.categorical: \[floor\]"):
+        load({"kind": "csv", "file": "t.csv", "label": "y"}, tmp_path)
 
 
 def test_tables_as_europe_writes_them_and_all_holes_at_once(tmp_path: Path) -> None:

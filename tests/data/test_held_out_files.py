@@ -264,11 +264,15 @@ def test_a_sweep_notices_the_files_and_keys_that_are_not_set_change_no_hash(tmp_
 
 @pytest.mark.parametrize("smallest", ["1", "0.5"])
 @pytest.mark.parametrize("order", [1, -1])
-def test_numbers_among_many_words_are_categories_with_a_note(tmp_path: Path, smallest: str, order: int) -> None:
+def test_numbers_among_many_words_are_categories_if_the_user_confirms_it(
+    tmp_path: Path, smallest: str, order: int
+) -> None:
     """Neither the order of the rows nor the form of the smallest number decides. `categorical` removes the note."""
     cells = [smallest, "250.83", "428", "V57"][::order] * 3
     text = "code,y\n" + "".join(f"{cell},{place % 2}\n" for place, cell in enumerate(cells))
-    data, declared = read(tmp_path, text), read(tmp_path, text, categorical=["code"])
+    with pytest.raises(InputError, match=r"'V57'.*data.allow: \[mixed_column\]"):
+        read(tmp_path, text)
+    data, declared = read(tmp_path, text, allow=["mixed_column"]), read(tmp_path, text, categorical=["code"])
     assert data.feature_names == declared.feature_names == (f"code={smallest}", "code=250.83", "code=428", "code=V57")
     (note,) = data.notes
     assert "'V57'" in note

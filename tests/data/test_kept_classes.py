@@ -31,7 +31,7 @@ def test_removed_records_affect_nothing(kept, tmp_path):
     lines = ["1,ant", "90,bee", ",cat", "4,cat", "8,ant"]
     (tmp_path / "all.csv").write_text("\n".join(["a,y", *lines]))
     (tmp_path / "few.csv").write_text("\n".join(["a,y", lines[0], *lines[2:]]))
-    keys = {"kind": "csv", "label": "y", "missing": "mean", "normalise": "columns"}
+    keys = {"kind": "csv", "label": "y", "missing": "mean", "normalise": "columns", "allow": ["trained_tests"]}
     got = load(tmp_path, file="all.csv", test_file="all.csv", keep_classes=kept, **keys)
     expected = load(tmp_path, file="few.csv", test_file="few.csv", **keys)
     for one, other in ((got, expected), (got.held_out, expected.held_out)):

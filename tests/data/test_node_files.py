@@ -71,7 +71,9 @@ def test_the_tables_are_prepared_like_the_joined_one(kind):
 @pytest.mark.parametrize("name", METHODS)
 def test_the_methods_reach_the_model_of_scikit_learn(name):
     """This needs `weights: samples`, the same penalty, and neither noise nor clipping."""
-    result = run(on(weights="samples") | METHODS[name], schedule={"horizon": 800}, record={"every": 800})
+    result = run(
+        on(weights="samples", penalise_bias=True) | METHODS[name], schedule={"horizon": 800}, record={"every": 800}
+    )
     np.testing.assert_allclose(result.model(), by_sklearn(by_pandas(JOINED), JOINED.y), rtol=0, atol=1e-6)
 
 
@@ -274,8 +276,8 @@ def test_a_study_of_variants_resumes_until_a_file_changes():
 def test_the_star_of_a_pattern_names_the_node():
     """Each node gets its own training and test file, although the graph has another order than the files."""
     for size, site in enumerate(["east", "north", "west"], start=2):
-        for split in ("train", "test"):
-            pd.DataFrame({"a": range(size), "y": np.arange(size) + 0.5}).to_csv(f"{site}_{split}.csv", index=False)
+        for split, shift in ("train", 0.5), ("test", 1.5):
+            pd.DataFrame({"a": range(size), "y": np.arange(size) + shift}).to_csv(f"{site}_{split}.csv", index=False)
     data = {"kind": "csv", "file": "*_train.csv", "test_file": "{node}_test.csv", "label": "y"}
     p = prepared_run(
         {

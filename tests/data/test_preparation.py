@@ -22,7 +22,7 @@ def ridge(folder, text=TABLE, n=1, partition="round_robin", **keys):
 
 def test_ranges_clip_scale_fill_and_encode(tmp_path):
     """Training and test records have the values of a calculation on paper. Only test targets are not clipped."""
-    problem = ridge(tmp_path, ranges=RANGES, test_file="table.csv", bias=True)
+    problem = ridge(tmp_path, ranges=RANGES, test_file="table.csv", allow=["trained_tests"], bias=True)
     expected = [[-0.5, 0, 1, 0, 1, 0, 1], [0, 1, 0, 0, 0, 0, 1], [1, 0, 0, 0, 0, 1, 1], [0.75, 0, 0, 0, 0, 1, 1]]
     assert problem.data.features.tolist() == problem.data.held_out.features.tolist() == expected
     assert problem.data.labels.tolist() == [-0.5, 1, 0, -1]

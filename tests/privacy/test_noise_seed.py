@@ -46,7 +46,7 @@ def test_other_data_or_settings_have_other_noise(tmp_path):
     file = tmp_path / "a.csv"
     seeds = [
         seed_of(on_file(file, TABLE + "3,0\n")),
-        seed_of(on_file(file, bias=True)),
+        seed_of(on_file(file, bias=False)),
         seed_of(on_file(file), seed=1),
         seed_of(on_file(file)),
     ]

@@ -126,6 +126,7 @@ UNCOVERED_KEYS = {  # the keys, the cells of one row, and the step in the error
     "normalise": ({"normalise": "columns"}, {}, "data.normalise: columns"),
     "target": ({"target": "max", "task": "regression"}, {}, "data.target: max"),
     "constant": ({"constant": "drop"}, {}, "data.constant: drop"),
+    "drop_redundant": ({"drop_redundant": True}, {}, "data.drop_redundant"),
     "missing": ({"missing": "mean", "ranges": {"ward": RANGES["ward"]}}, {"age": None}, "missing: mean"),
     "ranges": ({"ranges": {"age": [0, 100]}}, {}, "the categories of 'ward'"),
     "categorical": ({"categorical": ["site"], "drop": []}, {}, "the categories of 'site'"),
@@ -134,7 +135,7 @@ UNCOVERED_KEYS = {  # the keys, the cells of one row, and the step in the error
     "validation": ({"missing": "mean", "validation": 0.25}, {"ill": None}, "mean removes before data.validation"),
 }
 # These only say where the cells of each record are, or have their own tests below.
-OTHER_KEYS = {"file", "label", "drop", "features", "test", "inputs", "shape", "given", "dim", "sequence"}
+OTHER_KEYS = {"file", "label", "drop", "features", "test", "inputs", "shape", "given", "dim", "sequence", "allow"}
 COVERED_PARTITIONS = {
     "iid": {},
     "round_robin": {},
@@ -295,7 +296,7 @@ def test_listed_classes_decide_the_outputs_in_their_order(classes):
     table.to_csv("t.csv", index=False)
     listed = on({"ranges": RANGES | {"ill": classes}}, "multinomial")
     result = fedsim.run(listed, privacy={"epsilon": 1000, "delta": 1e-5})
-    assert (result.classes, len(result.model())) == ([*map(str, classes)], 3 * 4)
+    assert (result.classes, len(result.model())) == ([*map(str, classes)], 3 * 5)
     assert result.predict(table).tolist() == table.ill.tolist()
 
     table.loc[5, "ill"] = classes[2]

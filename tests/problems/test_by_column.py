@@ -275,7 +275,7 @@ def test_problems_without_named_coefficients_are_refused(tmp_path, section):
 def test_an_optimiser_that_would_miss_the_minimiser_is_refused(tmp_path, term, kind):
     """Adam has no prox for groups, or for the nodes' own gradients. No folder is written."""
     algorithm = {"kind": kind, "eta": 0.01, "optimiser": ADAM}
-    with pytest.raises(InputError, match=r"algorithm.optimiser: .* by_column, .* Use sgd with momentum"):
+    with pytest.raises(InputError, match=r"algorithm.optimiser: .* miss the minimiser .* Use sgd with momentum"):
         fedsim.run(scenario(written(patients(), tmp_path), term, algorithm=algorithm), folder=tmp_path / "run")
     assert not (tmp_path / "run").exists()
 

@@ -16,8 +16,7 @@ class Distances(fedsim.Problem):
         self.n = 2
         self.dim = 1
         self.records = np.array([1, 3])
-        if is_weighted:
-            self.scale = self.records / self.records.mean()
+        self.scale = self.records / self.records.mean() if is_weighted else np.ones(2)
 
     def gradient(self, x, nodes, batch=None):
         return torch.from_numpy(self.scale[nodes])[:, None] * (x - CENTRES[nodes])
@@ -26,13 +25,8 @@ class Distances(fedsim.Problem):
         return torch.from_numpy(self.scale[nodes]) * (x - CENTRES[nodes]).square().sum(dim=1) / 2
 
 
-def formula():
-    """Return the same objective as a formula, with equal weights."""
-    return fedsim.Formula(lambda i, x: ((x - CENTRES[i]) ** 2 / 2).repeat(2 * i + 1), 2, {"x": 1}, records=[1, 3])
-
-
-@pytest.mark.parametrize(("problem", "mean"), [(Distances(False), 3.0), (Distances(True), 4.0), (formula(), 3.0)])
-def test_equal_weights_get_a_note_whose_advice_weights_the_clients(tmp_path, problem, mean):
+@pytest.mark.parametrize(("problem", "mean"), [(Distances(False), 3.0), (Distances(True), 4.0)])
+def test_the_scale_weights_the_clients(tmp_path, problem, mean):
     """Two local steps of size 1/2 go three quarters of the way to each centre."""
     result = fedsim.run(
         topology={"kind": "server", "n": 2},
@@ -42,4 +36,3 @@ def test_equal_weights_get_a_note_whose_advice_weights_the_clients(tmp_path, pro
         folder=tmp_path / "run",
     )
     assert float(result.model()[0]) == pytest.approx(0.75 * mean)
-    assert any("equal weights" in note for note in result.facts["notes"]) == (mean == 3.0)

@@ -3,15 +3,18 @@
 import json
 import re
 import shutil
+from dataclasses import dataclass
 
 import pytest
 from support.formats import unpack
 from support.runs import interrupted_run
 
 import fedsim
+from fedsim.algorithms.a2cid2 import GossipSGD
 from fedsim.report.page import write
 from fedsim.results.folder import RunFolder, write_facts
 from fedsim.results.migrations import FORMAT, to_1
+from fedsim.results.saved_scenarios import load_again
 from fedsim.topology.rates import build as rates
 from fedsim.topology.rates import cache
 
@@ -119,3 +122,33 @@ def test_a_run_resumes_with_the_results_of_its_solvers(name, tmp_path, monkeypat
     assert fedsim.resume(tmp_path / "cut").digest == whole.digest
     assert fedsim.run(scenario, folder=tmp_path / "new").digest != whole.digest
     assert fedsim.resume(tmp_path / "cut", overrides=["schedule.horizon=10"]).status == "finished"
+
+
+def as_of_format_0(sections):
+    return load_again({"source": COMMON | sections, "scenario_format": 0}).runs[0]
+
+
+def test_a_stored_table_keeps_its_columns_and_its_penalised_intercept(tmp_path):
+    """A term of its least squares covers all coefficients."""
+    (tmp_path / "table.csv").write_text("a,y\n1,2.5\n2,3.5\n")
+    data = {"kind": "csv", "file": str(tmp_path / "table.csv"), "label": "y"}
+    ridge = as_of_format_0({"problem": {"kind": "ridge", "l2": 1, "data": data}, "algorithm": {"kind": "nids"}})
+    keys = ridge.components["problem"]
+    assert (keys.data.normalise, keys.data.bias, keys.penalise_bias, keys.weights) == ("none", False, True, "uniform")
+    lasso = {"kind": "least_squares", "data": data | {"bias": True}, "composite": {"kind": "l1", "weight": 1}}
+    assert as_of_format_0({"problem": lasso, "algorithm": {"kind": "nids"}}).problem["composite"]["parameters"] == ["*"]
+
+
+@dataclass(frozen=True)
+class Subclass(GossipSGD):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("method", "expected"),
+    [({"kind": "a2cid2", "step": 1}, False), (Subclass(1), False), (GossipSGD(1, equalise_speeds=True), True)],
+)
+def test_stored_gossip_only_equalises_speeds_if_it_was_told_to(method, expected):
+    """This holds for a section, and for an object that a script passes again."""
+    run = as_of_format_0({"algorithm": method})
+    assert (run.provided.algorithm or run.components["algorithm"]).equalise_speeds is expected

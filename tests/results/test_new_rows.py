@@ -187,7 +187,7 @@ def test_scores_of_models_that_are_not_stored_get_a_warning(tmp_path):
         assert "--node" in cli(*command, cwd=tmp_path).stderr
         assert "--node" not in cli(*command, "--node", "mean", cwd=tmp_path).stderr
 
-    problem = fedsim.Network(Annealed(2), (NUMBERS, NEW.ill))
+    problem = fedsim.Network(Annealed(2), (NUMBERS / 100, NEW.ill))
     annealed = fedsim.run(**FEDERATED, problem=problem, algorithm={"kind": "fedavg", **LOCAL}, keep={"best": "loss"})
     with pytest.warns(UserWarning, match=r"final values of model\.scale"):
         annealed.model("best")
@@ -201,7 +201,7 @@ def test_a_folder_of_0_10_gets_the_inverse_link_of_its_scenario(tmp_path):
 
     def as_earlier(result):
         content = json.loads((result.folder / "preparation.json").read_text())
-        del content["outputs"]["inverse_link"]
+        del content["outputs"]["inverse_link"], content["format"]
         (result.folder / "preparation.json").write_text(json.dumps(content))
         return result
 

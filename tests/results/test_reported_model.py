@@ -209,7 +209,7 @@ OTHERS = [kind for kind in registry.kinds("algorithm") if kind not in USUAL]
     ids=lambda kinds: kinds[0],
 )
 def test_every_method_predicts_with_the_model_whose_score_it_reports(kinds):
-    """The mean has the test loss, and the nodes their own. Only a personal run warns, and only without a choice."""
+    """The mean has the test loss, and the nodes their own. Only a personal run needs a choice."""
     results = {kind: result for kind in kinds if (result := on_table(kind))}
     assert set(kinds) - results.keys() == WITHOUT_TABLES & set(kinds)
     questions = []
@@ -220,7 +220,7 @@ def test_every_method_predicts_with_the_model_whose_score_it_reports(kinds):
     for kind, result in results.items():
         default, mean = next(answers), next(answers)
         assert cross_entropy(mean, Y[TEST]) == pytest.approx(result.last("test_loss"), rel=1e-5), kind
-        np.testing.assert_array_equal(default.values, mean.values)
+        np.testing.assert_array_equal(default.values, None if kind in PERSONAL else mean.values)
         assert ("--node" in default.said) == (kind in PERSONAL), kind
         nodes = [next(answers) for _ in range(len(result.clients))]
         losses = [cross_entropy(answer, Y.iloc[result.held_out(k)]) for k, answer in enumerate(nodes)]

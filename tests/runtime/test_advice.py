@@ -21,6 +21,7 @@ pytestmark = pytest.mark.slow
 RANGES = {"age": [20, 80], "income": [0, 90000], "town": ["a", "b c"], "price": [0, 1500]}
 PRIVATE = {"privacy": {"epsilon": 3, "delta": 1e-6}}
 QUADRATIC = {"topology": {"kind": "ring", "n": 4}, "problem": {"kind": "quadratic"}, "schedule": {"horizon": 200}}
+ON_ARRAYS = {"problem": {"kind": "ridge", "l2": 0.01, "data": {"kind": "npz", "file": "houses.npz"}}}
 
 
 @dataclass
@@ -52,6 +53,11 @@ def task(method, kind="ridge", data=(), horizon=300, **problem):
 def in_folder_with_table(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     houses().to_csv("houses.csv", index=False)
+    np.savez("houses.npz", X=inputs_of(houses()), y=houses().price.to_numpy())
+
+
+def inputs_of(table):
+    return pd.get_dummies(table.drop(columns="price")).to_numpy(float)
 
 
 @pytest.fixture
@@ -85,17 +91,15 @@ def refusal(scenario):
 @pytest.mark.parametrize(
     ("scenario", "arguments"),
     [
-        (task("dadao", l2=0.01), ""),
-        (task("dadao", "least_squares"), ""),
         (task("dproxsgt"), "seeds=2"),
-        (task("cdproxsgt", l2=0.01), "algorithm.eta=0.1"),
-        (task("cdproxsgt", l2=0.01), "algorithm.lr=1e-11"),
+        (task("cdproxsgt", l2=0.01), ""),
         (task("fedavg", "least_squares", horizon=60), ""),
         (task("dp_fedavg", "least_squares", horizon=60), ""),
-        (task("nids", data={"normalise": "columns"}, l2=0.001), ""),
-        (task("nids", data={"normalise": "columns", "bias": True}, l2=0.03), ""),
-        (task("dproxsgt", "least_squares", {"normalise": "columns", "bias": True}), "algorithm.eta=0.7"),
+        (task("dproxsgt", "least_squares"), "algorithm.eta=1.5"),
         (task("dproxsgt", "least_squares", composite={"kind": "l1", "weight": 2}), ""),
+        (task("dadao", l2=0.01) | ON_ARRAYS, ""),
+        (task("cdproxsgt") | ON_ARRAYS, "algorithm.eta=0.1"),
+        (task("cdproxsgt") | ON_ARRAYS, "algorithm.lr=1e-11"),
     ],
 )
 def test_the_second_command_gives_the_model_of_least_squares(scenario, arguments, paste):
@@ -105,12 +109,12 @@ def test_the_second_command_gives_the_model_of_least_squares(scenario, arguments
     assert paste(f"{command} --folder second") is None
 
     table = houses()
-    a = pd.get_dummies(table.drop(columns="price")).to_numpy(float)
-    a = np.c_[(a - a.mean(0)) / a.std(0), np.ones(len(a))]
+    a = np.c_[inputs_of(table), np.ones(len(table))]
     best = np.linalg.lstsq(a, table.price, rcond=None)[0]
-    x = fedsim.load("second").runs[0].model()
-    assert np.mean((a @ x - table.price) ** 2) < 1.05 * np.mean((a @ best - table.price) ** 2)
-    assert x[-1] == pytest.approx(table.price.mean(), abs=0.5)
+    is_table = scenario["problem"]["data"]["kind"] == "csv"
+    predicted = np.asarray(fedsim.load("second").runs[0].predict(table if is_table else inputs_of(table)))
+    assert np.mean((predicted - table.price) ** 2) < 1.05 * np.mean((a @ best - table.price) ** 2)
+    assert predicted.mean() == pytest.approx(table.price.mean(), abs=0.5)
 
 
 def test_one_error_covers_missing_cells_a_constant_column_and_the_step():
@@ -176,7 +180,7 @@ def test_a_custom_method_gets_the_advice_on_its_table():
         async def round(self, s, k, f, rng):
             return Models(await fedsim.Mix(s.x - self.rate * f.gradient(s.x)))
 
-    scenario = task("nids", "least_squares", horizon=100)
+    scenario = task("nids", horizon=100) | {"problem": ON_ARRAYS["problem"] | {"l2": 1e-4}}
     with pytest.raises(Diverged) as error:
         fedsim.run(scenario, algorithm=Descent(0.1))
     advice = dict(error.value.advice)
@@ -200,8 +204,8 @@ def test_ranks_with_their_own_files_print_the_command_of_one_process(arguments, 
     """Only the last node has large values."""
     for node in range(4):
         table = houses(50, seed=node).drop(columns=["town", "age"])
-        table.assign(income=table.income / (1 if node == 3 else 9e4)).to_csv(f"site-{node}.csv", index=False)
-    scenario = task("dproxsgt", "least_squares", {"file": "site-{node}.csv"})
+        np.savez(f"site-{node}.npz", X=inputs_of(table) / (1 if node == 3 else 9e4), y=table.price.to_numpy())
+    scenario = task("dproxsgt", "least_squares", {"kind": "npz", "file": "site-{node}.npz", "label": "y"})
     command = paste(shlex.join(["fedsim", "run", "my task.yaml", *arguments]), scenario)
     assert "normalise=columns" in command
     job = launch("torch", 2, "run", "my task.yaml", *arguments, cwd=tmp_path)

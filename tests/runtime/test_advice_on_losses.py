@@ -54,24 +54,13 @@ def l1(weight):
     return {"composite": {"kind": "l1", "weight": weight}}
 
 
-@pytest.mark.parametrize(
-    ("loss", "labels", "penalty", "key"),
-    [
-        ("poisson", CLAIMS, {"l2": 0.01}, "problem.penalise_bias"),
-        ("poisson", CLAIMS, l1(0.02), "problem.composite.parameters"),
-        ("poisson", CLAIMS, {"l2": 0.0001}, None),
-        ({"kind": "huber", "delta": 50}, WAGES, l1(15), "problem.composite.parameters"),
-        ({"kind": "huber", "delta": 50}, WAGES, l1(0.5), None),
-        ("squared_hinge", CLAIMS > 0, {"l2": 0.3}, "problem.penalise_bias"),
-        ("squared_hinge", CLAIMS > 0, l1(0.2), "problem.composite.parameters"),
-        ("squared_hinge", CLAIMS > 0, {"l2": 0.01}, None),
-        ("hinge", CLAIMS > 0, {"l2": 0.1}, None),
-    ],
-)
-def test_a_penalty_that_shifts_the_intercept_gets_the_advice_to_free_it(loss, labels, penalty, key):
-    """Rare counts and outliers do not hide the shift, and an intercept that stays at a kink has none."""
-    advice = overrides_of(findings_at_start(prepared_run(scenario(loss, labels, **penalty))))
-    assert [*advice] == ([key] if key else [])
+@pytest.mark.parametrize("penalty", [{"l2": 0.3}, {"l2": 0.01, **l1(0.02)}])
+def test_no_penalty_shifts_the_rate_of_rare_counts(penalty):
+    """With a free intercept, the mean prediction of a Poisson regression is the mean count."""
+    result = fedsim.run(
+        scenario("poisson", CLAIMS, **penalty), algorithm={"kind": "nids", "eta": 1}, schedule={"horizon": 400}
+    )
+    assert result.predict("table.csv").mean() == pytest.approx(CLAIMS.mean(), rel=1e-4)
 
 
 def test_the_error_on_an_exposure_leads_to_the_fit_of_scikit_learn():
@@ -111,7 +100,7 @@ def test_a_note_relates_the_delta_of_huber_to_the_labels(delta, data, sections, 
 
 
 def test_the_advice_on_raw_wages_with_typing_errors_gives_a_robust_fit():
-    """Outliers neither raise the advised delta nor hide the intercept, and a suitable delta gets no note."""
+    """Outliers do not raise the advised delta, and a suitable delta gets no note."""
     rng = np.random.default_rng(1)
     features = np.c_[rng.integers(8, 20, 1200), rng.uniform(0, 40, 1200)]
     wages = 12000 + features @ [2500, 600] + 6000 * rng.standard_t(1.8, 1200)
@@ -121,7 +110,7 @@ def test_the_advice_on_raw_wages_with_typing_errors_gives_a_robust_fit():
     advice = overrides_of(findings_at_start(prepared_run(sections)))
     delta = advice.pop("problem.loss.delta")
     assert delta == pytest.approx(median_abs_deviation(wages), rel=0.05)
-    assert advice == {"problem.data.normalise": "columns", "problem.data.bias": True}
+    assert not advice
 
     sections = scenario({"kind": "huber", "delta": delta}, wages, features=features) | {"algorithm": {"kind": "nids"}}
     result = fedsim.run(sections | {"schedule": {"horizon": 200}})

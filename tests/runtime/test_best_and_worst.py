@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 import torch
-from support.runs import interrupted_run
+from support.runs import final_result, interrupted_run
 
 import fedsim
 
@@ -19,7 +19,7 @@ def test_a_resumed_run_remembers_its_best_value(tmp_path):
         "keep": {"best": "loss"},
     }
     interrupted_run(scenario, folder=tmp_path, at=3)
-    result = fedsim.resume(tmp_path)
+    result = final_result(fedsim.resume, tmp_path)
     assert result.column("loss").argmin() == 0
     np.testing.assert_array_equal(result.model("best"), np.zeros(3))
 

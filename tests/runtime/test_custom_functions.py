@@ -192,7 +192,7 @@ def test_a_formula_computes_only_its_minibatch(sampling):
         run(problem=fedsim.Formula(value, 6, {"x": 3}, records=20), algorithm=USUAL["algorithm"] | {"batch": sampling})
         for value in (of_batch, lambda node, x: (x - points[node]).square().sum(1))
     )
-    assert sum(sizes) == some.last("samples") + 6  # The check before the run uses one record of each node.
+    assert sum(sizes) == some.last("samples") + 4 * 6  # Each node has four checks with one record.
     np.testing.assert_allclose(some.metrics["loss"], every.metrics["loss"], rtol=1e-13)
 
 

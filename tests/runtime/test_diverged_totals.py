@@ -104,7 +104,7 @@ def test_asynchronous_totals_end_at_the_first_event_that_is_not_finite(tmp_path,
     """They equal those of a stable run that ends at this time, whatever the pauses and the player."""
     scenario = asynchronous(kind, 1e30)
     time, totals = diverged(scenario, tmp_path / "diverged")
-    stable = asynchronous(kind, 1e-3) | {"schedule": {"horizon": time * (1 + 1e-5)}}
+    stable = asynchronous(kind, 1e-7) | {"schedule": {"horizon": time * (1 + 1e-5)}}
     expected = fedsim.run(**stable, folder=tmp_path / "stable").facts["totals"]
     if kind == "server":  # The model that is not finite is not sent to the next client.
         assert [totals[name] for name in ("gradients", "samples")] == [expected["gradients"], expected["samples"]]

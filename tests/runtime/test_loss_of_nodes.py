@@ -17,7 +17,10 @@ def test_each_test_record_has_the_same_weight_however_large_its_node_is(tmp_path
     files = {"file": str(tmp_path / "train{node}.csv"), "test_file": str(tmp_path / "test{node}.csv")}
     scenario = {
         "topology": {"kind": "ring", "n": 3},
-        "problem": {"kind": "least_squares", "data": {"kind": "csv", "label": "y", "task": "regression", **files}},
+        "problem": {
+            "kind": "least_squares",
+            "data": {"kind": "csv", "label": "y", "task": "regression", "bias": False, **files},
+        },
         "algorithm": {"kind": "decentralized_sgd", "eta": 0.01},
         "schedule": {"horizon": 1},
         "record": {"metrics": ["test_loss"]},

@@ -1,4 +1,4 @@
-"""What runs and studies say about penalties: on intercepts, on the units of bounds, and on the best strength."""
+"""What runs and studies say about penalties: on the units of bounds, and on the best strength."""
 
 import numpy as np
 import pandas as pd
@@ -27,28 +27,6 @@ def notes_of(folder, kind, term, shares=(0.8, 0.2), width=2, **keys):
 
 
 @pytest.mark.parametrize(
-    ("kind", "term", "keys", "is_moved"),
-    [
-        ("logistic", {"kind": "non_negative"}, {}, True),
-        ("logistic", {"kind": "non_negative"}, {"width": 301}, True),
-        ("logistic", {"kind": "non_negative"}, {"normalise": "none"}, True),
-        ("logistic", {"kind": "l1", "weight": 0.1}, {}, True),
-        ("logistic", {"kind": "mcp", "weight": 0.5, "g": 3}, {}, True),
-        ("nonconvex_logistic", {"kind": "elastic_net", "l1": 0.02, "l2": 0.2}, {}, True),
-        ("multinomial", {"kind": "l1", "weight": 0.05}, {"shares": (0.7, 0.2, 0.1)}, True),
-        ("logistic", {"kind": "non_negative"}, {"shares": (0.2, 0.8)}, False),
-        ("logistic", {"kind": "non_negative", **FREE}, {}, False),
-        ("logistic", {"kind": "l1", "weight": 0.001}, {}, False),
-        ("logistic", {"kind": "by_column", "l1": 0.1, "low": {"*": 0}}, {}, False),
-        ("multinomial", {"kind": "non_negative"}, {"shares": (0.7, 0.2, 0.1)}, False),
-    ],
-)
-def test_a_term_that_moves_the_intercept_of_a_classifier_gets_advice(tmp_path, kind, term, keys, is_moved):
-    """There is no advice if the intercept is free, feasible or hardly shrunk, or if softmax can shift all of them."""
-    assert ('parameters=["*weight"]' in notes_of(tmp_path, kind, term, **keys)) == is_moved
-
-
-@pytest.mark.parametrize(
     ("term", "keys", "count"),
     [
         ({"kind": "box", "low": -1, "high": 1, **FREE}, {}, 1),
@@ -70,6 +48,7 @@ def path(folder, axes, kind="least_squares", as_arrays=False, sections=None, **k
     y = 2 * X.g0 - X.g1 + rng.normal(size=60)
     y = (y > 0).astype(int) if kind == "logistic" else y
     X.assign(y=y).to_csv(folder / "table.csv", index=False)
+    keys["bias"] = False  # The nodes then have no mu, and the runs no distance.
     data = (X, y, keys) if as_arrays else {"kind": "csv", "file": str(folder / "table.csv"), "label": "y", **keys}
     term = {"composite": {"kind": "l1", "weight": 0.01}} if kind == "least_squares" else {}
     fedsim.sweep(

@@ -58,6 +58,18 @@ def test_a_noise_floor_and_a_moving_target_are_no_divergence():
 
 
 @pytest.mark.slow
+def test_models_that_noise_has_spread_have_not_drifted_apart():
+    """The noise of the channel leaves each node far worse than at the start."""
+    sections = {
+        "topology": {"kind": "ring", "n": 40},
+        "problem": {"kind": "quadratic", "dim": 3},
+        "channel": {"noise": 5},
+    }
+    result = fedsim.run(sections, algorithm={"kind": "dgd", "eta": 0.02}, schedule={"horizon": 100})
+    assert result.outcome == "finished"
+
+
+@pytest.mark.slow
 def test_a_matrix_that_is_not_symmetric_gets_no_advice_of_smaller_steps():
     """They diverge, too."""
     sections = {"topology": {"kind": "exponential", "n": 16, "directed": True}, "problem": {"kind": "quadratic"}}

@@ -6,6 +6,7 @@ import re
 import numpy as np
 import pytest
 import torch
+from support.runs import final_result
 from support.small_runs import BATCHES, EVENTS, ROUNDS
 
 import fedsim
@@ -127,8 +128,8 @@ def test_checkpoints_come_as_often_as_they_are_asked_for(tmp_path, monkeypatch, 
     given = scenario | {"record": {"every": 6}, "checkpoint": {"every": 2}}
     whole, save, times = fedsim.run(given, folder=tmp_path / "whole"), Journal.checkpoint, []
 
-    def checkpoint(self, arrays, wall):
-        save(self, arrays, wall)
+    def checkpoint(self, arrays, *others):
+        save(self, arrays, *others)
         times.append(float(arrays["now"] if "now" in arrays else arrays["round"][0]))
         if times[-1] == 10:
             raise KeyboardInterrupt
@@ -150,8 +151,8 @@ def test_checkpoints_go_on_where_a_multiple_is_rounded(tmp_path, monkeypatch, ev
 
     save, times = Journal.checkpoint, []
 
-    def checkpoint(self, arrays, wall):
-        save(self, arrays, wall)
+    def checkpoint(self, arrays, *others):
+        save(self, arrays, *others)
         times.append(float(arrays["now"]))
         assert len(times) < 100
 
@@ -160,7 +161,7 @@ def test_checkpoints_go_on_where_a_multiple_is_rounded(tmp_path, monkeypatch, ev
     assert times == [*(k * every for k in range(1, math.ceil(12 / every))), 12]
 
 
-def test_a_run_that_ends_far_away_is_finished_and_says_so(tmp_path):
+def test_a_run_that_ends_far_away_says_why(tmp_path):
     """A step that is too long for so few rounds leaves finite numbers; the result's notes tell a reader."""
     given = {
         "topology": {"kind": "ring", "n": 4},
@@ -170,7 +171,7 @@ def test_a_run_that_ends_far_away_is_finished_and_says_so(tmp_path):
     notes = []
     for eta in (0.1, 10.0):
         scenario = {**given, "algorithm": {"kind": "decentralized_sgd", "eta": eta, "batch": None}}
-        notes.append(fedsim.run(scenario, folder=tmp_path / str(eta)).facts["notes"])
+        notes.append(final_result(fedsim.run, scenario, folder=tmp_path / str(eta)).facts["notes"])
     assert notes[0] == []
     assert re.fullmatch(r"distance grew from \S+ to \S+: the run diverges", notes[1][-1])
     assert "Set algorithm.eta=" in notes[1][0]

@@ -28,7 +28,7 @@ from fedsim.system.locks import LOCK
 BASE = {
     "name": "swept",
     "topology": {"kind": "ring", "n": 6},
-    "problem": {"kind": "logistic", "data": {"kind": "breast_cancer"}, "l2": 0.1},
+    "problem": {"kind": "logistic", "data": {"kind": "breast_cancer", "normalise": "columns"}, "l2": 0.1},
     "algorithm": {"kind": "decentralized_sgd", "eta": 0.1},
     "schedule": {"horizon": 12},
     "record": {"every": 4},

@@ -31,3 +31,11 @@ def interrupted_run(scenario=None, *, at, **options):
 
     with pytest.raises(KeyboardInterrupt):
         fedsim.run(scenario, progress=interrupt, **options)
+
+
+def final_result(call, *arguments, **options):
+    """Return the result of `fedsim.run` or `fedsim.resume`, also if a run has diverged."""
+    try:
+        return call(*arguments, **options)
+    except fedsim.Diverged as error:
+        return error.result

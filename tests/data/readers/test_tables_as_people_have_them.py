@@ -183,9 +183,9 @@ def test_a_format_that_is_not_read_comes_with_its_conversion(tmp_path: Path) -> 
 
 
 def test_notes_on_names_and_totals_and_the_line_of_check(tmp_path: Path) -> None:
-    """A column with a value for each record, and a last row with totals, are notes; the summary lists all columns."""
+    """A column with a value for each record, and allowed totals, are notes. The summary lists all columns."""
     rows = "".join(f"Street {chr(65 + k)},{'uv'[k % 2]},{k + 0.5},{2 * k}.5\n" for k in range(6))
-    data = read(tmp_path, "street,kind,area,y\n" + rows + "Total,,18,33\n", missing="drop")
+    data = read(tmp_path, "street,kind,area,y\n" + rows + "Total,,18,33\n", missing="drop", allow=["total_row"])
     assert len(data) == 6
     assert any("'street' has 6 different values in 6 records" in note for note in data.notes)
     assert any("begins with 'Total'" in note for note in data.notes)

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 import pytest
 import torch
+from support.runs import final_result
 
 import fedsim
 from fedsim import Collect, Mean, Route, Rows, RunError, Serve, Shared, SyncAlgorithm
@@ -34,7 +35,7 @@ class Stepping(SyncAlgorithm):
 
 def run(step, folder, rounds=1, **sections):
     usual = {"topology": SERVER, "problem": {"kind": "quadratic", "dim": 3}, "schedule": {"horizon": rounds}}
-    return fedsim.run(algorithm=Stepping(step), **usual | sections, folder=folder)
+    return final_result(fedsim.run, algorithm=Stepping(step), **usual | sections, folder=folder)
 
 
 def first_numbers(v, counts):

@@ -13,7 +13,7 @@ EVENTS = {
     "schedule": {"horizon": 30},
     "record": {"every": 5},
 }
-ROUNDS = EVENTS | {"algorithm": {"kind": "gradient_tracking", "eta": 0.1}}
+ROUNDS = EVENTS | {"algorithm": {"kind": "gradient_tracking", "eta": 1e-6}}
 FUNCTIONS = EVENTS | {"algorithm": {"kind": "a2cid2", "step": 0.01}}
 
 

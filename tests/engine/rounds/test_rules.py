@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 import torch
 from support.cases import without_trials
+from support.runs import final_result
 from support.threads import in_ranks
 from torch import nn
 
@@ -371,8 +372,8 @@ def test_a_shared_number_keeps_its_value_in_a_checkpoint(tmp_path):
             return State(s.x + s.common, s.m, s.common + 0.1)
 
     start = {"start": {"kind": "zeros"}}
-    fedsim.run(algorithm=Growing(nothing), checkpoint={"every": 9}, folder=tmp_path, **PLAIN | start)
-    longer = fedsim.resume(tmp_path, overrides={"schedule.horizon": 12}, algorithm=Growing(nothing))
+    final_result(fedsim.run, algorithm=Growing(nothing), checkpoint={"every": 9}, folder=tmp_path, **PLAIN | start)
+    longer = final_result(fedsim.resume, tmp_path, overrides={"schedule.horizon": 12}, algorithm=Growing(nothing))
     assert longer.model(0).tolist() == pytest.approx([0.1 * sum(range(12))] * 3)
 
 

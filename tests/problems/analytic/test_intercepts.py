@@ -63,7 +63,9 @@ def test_gradients_and_constants_follow(kind, labels, weight):
     x = torch.from_numpy(np.random.default_rng(1).normal(size=(2, p.dim)))
     nodes, of_intercept = np.arange(2), slice(2, None, 3)
     changes = p.gradient(x, nodes) - without.gradient(x, nodes)
-    assert not changes[:, of_intercept].any()
+    # A common shift of the intercepts of several classes changes no probability, and l2 removes it.
+    of_shift = 0.3 * x[:, of_intercept].mean(1, keepdim=True) * (kind == "multinomial")
+    assert torch.allclose(changes[:, of_intercept], of_shift, rtol=1e-12, atol=0)
     assert changes[:, :2].all()
     for node in range(2):
         curvature = torch.linalg.eigvalsh(hessian(p, node, torch.zeros(p.dim, dtype=torch.float64)))

@@ -55,7 +55,12 @@ def test_a_note_names_the_key_in_which_a_variant_differs_from_the_baselines(tmp_
 )
 def test_methods_under_unequal_conditions_have_no_winner(tmp_path, variants, is_fair):
     """A study may compare the conditions of one method, and mixing does not concern a method without it."""
-    sections = STUDY | {"baselines": None, "select": None, "algorithm": {"kind": "nids"}, "schedule": {"horizon": 30}}
+    sections = STUDY | {
+        "baselines": None,
+        "select": None,
+        "algorithm": {"kind": "nids", "eta": 0.02},
+        "schedule": {"horizon": 30},
+    }
     answer = fedsim.answer(fedsim.run(sections, variants=variants, seeds=3, folder=tmp_path / "study"))
     assert ("no fair comparison, because" in answer.sentences[0]) != is_fair
     assert is_fair or answer.views[0].winner is None
