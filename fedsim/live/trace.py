@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
 
 FOLDER = "trace"
+_ENTRY, _ENTRY_TYPE = struct.Struct("=ibdiq"), np.dtype("i4,i1,f8,i4,i8")  # the columns of a `Trace`
 
 
 class Trace(NamedTuple):
@@ -31,25 +33,17 @@ class Log:
     """Records events. The caller holds the lock that protects the state."""
 
     def __init__(self) -> None:
-        self._entries: list[tuple[int, int, float, int, int]] = []
+        self._entries = bytearray()
 
     def add(self, node: int, kind: int, time: float, edge: int = -1, number: int = -1) -> None:
         """Record one event."""
-        self._entries.append((node, kind, time, edge, number))
+        self._entries += _ENTRY.pack(node, kind, time, edge, number)
 
     def take(self) -> Trace:
         """Return the events since the last call, and remove them."""
-        empty_columns = [()] * len(Trace._fields)
-        columns = zip(*self._entries, strict=True) if self._entries else empty_columns
-        nodes, kinds, times, edges, offer_numbers = columns
-        self._entries = []
-        return Trace(
-            node=np.array(nodes, np.int32),
-            kind=np.array(kinds, np.int8),
-            time=np.array(times, np.float64),
-            edge=np.array(edges, np.int32),
-            number=np.array(offer_numbers, np.int64),
-        )
+        entries = np.frombuffer(self._entries, _ENTRY_TYPE)
+        self._entries = bytearray()
+        return Trace(*(entries[name].copy() for name in _ENTRY_TYPE.names or ()))
 
 
 def write(root: Path, part: int, mine: Trace, layout: Layout) -> None:
