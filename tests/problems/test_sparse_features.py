@@ -65,11 +65,17 @@ def test_runs_equal_those_on_dense_features(kind, algorithm, tmp_path):
 
 
 @pytest.mark.slow
+@fedsim.linear_loss(curvature=(2, 2))
+def squared(z, y):
+    return (z - y) ** 2, 2 * (z - y), 2.0
+
+
+@pytest.mark.slow
 def test_values_on_minibatches_and_mu_equal_those_of_dense_features():
     """The records of a `linear` problem add their curvature to mu, and a value only counts the sampled records."""
     features, labels = records(dim=6, has_unused=False)
     labels = labels + features[:, 0]
-    section = {"kind": "linear", "loss": "squared", "l2": 0.01}
+    section = {"kind": "linear", "loss": squared, "l2": 0.01}
     dense, of_sparse = (built(section, form, labels, n=3) for form in (features, sparse.csr_array(features)))
     assert sparse.issparse(of_sparse.features)
     assert of_sparse.mu.tolist() == dense.mu.tolist()
