@@ -68,7 +68,7 @@ RANGES = {
         **{"feel_temp": [-10, 50], "humidity": [0, 1], "windspeed": [0, 70], "count": [0, 1000]},
     },
 }
-HORIZONS = {"dadao": 20000, "nids": 20000, "dproxsgt": 2000, "cdproxsgt": 2000, "diff2_gd": 500, "diff2_gossip": 500}
+HORIZONS = dict.fromkeys(("dadao", "nids", "dproxsgt", "cdproxsgt"), 20000) | {"diff2_gd": 500, "diff2_gossip": 500}
 METHODS = (*HORIZONS, "perceptron")
 PERCEPTRON_ROUNDS = 500
 TEST_SHARE = 0.25

@@ -46,7 +46,7 @@ def test_a_note_names_the_key_in_which_a_variant_differs_from_the_baselines(tmp_
 @pytest.mark.parametrize(
     ("variants", "is_fair"),
     [
-        ({"a": {}, "b": {"algorithm.kind": "extra", "problem.gradient_noise": 1}}, False),
+        ({"a": {}, "b": {"algorithm": {"kind": "extra", "eta": 0.02}, "problem.gradient_noise": 1}}, False),
         ({"a": {"mixing.lazy": True}, "b": {"algorithm.kind": "extra"}}, False),
         ({"a": {}, "b": {"problem.gradient_noise": 1}}, True),
         ({"a": {}, "b": {"mixing.lazy": True}, "c": {"algorithm.kind": "extra"}}, True),
