@@ -23,10 +23,11 @@ def select_nodes(
     selected = []
     for entry in written:
         name = str(entry)
-        node, *others = dict.fromkeys(each[name] for each in node_by_reading if name in each) or [None]
-        if node is None:
+        meant = dict.fromkeys(each[name] for each in node_by_reading if name in each)
+        if not meant:
             hint = did_you_mean(name, [site for site in sites if not site.isdecimal()])
             raise InputError(f"{key}: node {name!r} does not exist{hint}. {advice}Use one of {few(sites)}")
+        node, *others = meant
         if others and not isinstance(entry, str):
             raise InputError(
                 f"{key}: the number {name} could be the site {sites[node]!r} (position {node}) or the site"

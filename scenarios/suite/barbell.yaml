@@ -54,4 +54,4 @@ baselines:
     dfedavg: {algorithm.eta: 0.0371, algorithm.local_steps: 1, algorithm.momentum: 0.989}
     extragradient: {algorithm.eta: 0.0365}
   unsettled: []
-  task: xd95b6dada1
+  task: x53e2293c90

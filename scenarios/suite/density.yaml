@@ -67,4 +67,4 @@ baselines:
         opapc: {problem.L: 0.822, problem.mu: 0.779}
         led: {algorithm.eta: 0.401, algorithm.local_steps: 1, mixing.lazy: false}
       unsettled: [opapc on a tree]
-  task: x1bdb1e7a95
+  task: x405c57d355

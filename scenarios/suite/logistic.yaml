@@ -50,4 +50,4 @@ baselines:
     dfedavg: {algorithm.eta: 0.267, algorithm.local_steps: 1, algorithm.momentum: 0.141}
     extragradient: {algorithm.eta: 0.467}
   unsettled: [dlm]
-  task: xb8360bffb7
+  task: xac1b4ae9bc

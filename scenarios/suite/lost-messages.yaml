@@ -56,4 +56,4 @@ baselines:
         push_diging: {algorithm.eta: 0.0185}
         asy_sonata: {algorithm.eta: 0.768}
       unsettled: []
-  task: x1d0013afce
+  task: xc4c537cb68

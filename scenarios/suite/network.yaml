@@ -51,4 +51,4 @@ baselines:
     dfedavg: {algorithm.eta: 2.14, algorithm.momentum: 0.551}
     extragradient: {algorithm.eta: 0.322}
   unsettled: [gossip_sgd]
-  task: x894bc265f7
+  task: x8e615b93be

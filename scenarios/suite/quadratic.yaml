@@ -55,4 +55,4 @@ baselines:
     dfedavg: {algorithm.eta: 0.000136, algorithm.local_steps: 15, algorithm.momentum: 0.0}
     extragradient: {algorithm.eta: 0.00215}
   unsettled: [lt_admm]
-  task: xd0aab0bba7
+  task: x89ad95e034

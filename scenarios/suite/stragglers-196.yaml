@@ -28,4 +28,4 @@ baselines:
     nids: {algorithm.eta: 0.0994, algorithm.lazy: true}
     led: {algorithm.eta: 0.0985, algorithm.local_steps: 1, mixing.lazy: true}
   unsettled: []
-  task: x24107e9926
+  task: x9b24e92e68

@@ -57,4 +57,4 @@ baselines:
         led: {algorithm.eta: 0.161, algorithm.local_steps: 1, mixing.lazy: true}
         asy_sonata: {algorithm.eta: 0.947}
       unsettled: []
-  task: xbcb3ed16fd
+  task: x8fd3705dc4

@@ -42,7 +42,7 @@ def _with_algorithm_defaults(section: Any, base: Path) -> Any:
     from fedsim.scenario.learning_rate import algorithm_class  # It loads torch, which reading results does not need.
 
     cls = algorithm_class(section, base) or object
-    method = getattr(section, "value", cls)
+    method: Any = getattr(section, "value", cls)
     keys = {
         key: value
         for parent in cls.__mro__
