@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from support import mailbox_methods
-from support.launching import STARTED, cli, launch, needs_mpi, start
+from support import mailbox_methods, node_cases
+from support.launching import STARTED, cli, command, launch, needs_mpi, start
 from support.mailbox_methods import Flood, NewestFlood, PushPull, Walk
 from support.runs import interrupted_run, prepared_run
 from support.threads import in_ranks
@@ -296,6 +296,30 @@ def test_a_stuck_rank_ends_the_job_by_name(here):
     done = launch("mpi", 2, "run", "s.yaml", "--folder", "out", cwd=here)
     assert done.returncode
     assert re.search("rank 1 .*(stuck|no progress)", fedsim.load("out").facts["error"])
+
+
+ON_OWN_DISK = """
+import json, os
+import fedsim
+
+sections = json.loads(open("s.yaml").read())
+os.chdir(f"host{os.environ['OMPI_COMM_WORLD_RANK']}")
+fedsim.run(sections, folder="../out")
+"""
+
+
+@needs_mpi
+def test_each_rank_only_needs_the_files_of_its_nodes(here):
+    """The replay runs on the first host, after it has got the other files."""
+    node_cases.write(here / "host0", range(3))
+    node_cases.write(here / "host1", range(3, 5))
+    problem = {"kind": "logistic", "l2": 0.1, "data": node_cases.TABLE}
+    Path("s.yaml").write_text(json.dumps(scenario(SONATA, topology=node_cases.RING, problem=problem)))
+    Path("job.py").write_text(ON_OWN_DISK)
+    done = subprocess.run(command("mpi", 2, "job.py"), capture_output=True, text=True, timeout=200)
+    assert done.returncode == 0, done.stderr[-3000:]
+    node_cases.write(here / "host0", range(3, 5))
+    assert replay(here / "out")["same"]
 
 
 def can_create_hosts():
