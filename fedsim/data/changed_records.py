@@ -17,7 +17,7 @@ from fedsim.components import registry
 from fedsim.data.draws import generator
 from fedsim.data.record_lists import Parts
 from fedsim.data.records import Data
-from fedsim.data.table import IGNORED, select_records
+from fedsim.data.table import IGNORED, protects_intercept, select_records
 from fedsim.errors import InputError, own_line
 
 Records = tuple[NDArray[Any], NDArray[Any]]  # inputs and labels
@@ -155,20 +155,22 @@ def _change_random_share(
     share = change.share or default_share
     count = max(1, round(share * len(subset)))
     chosen = np.sort(rng.permutation(len(subset))[:count])
-    old_records = subset.features[chosen], subset.labels[chosen]
+    inputs = np.s_[..., :-1] if protects_intercept(data) else np.s_[...]
+    old_records = subset.features[chosen][inputs], subset.labels[chosen]
 
     if ":" in change.kind:  # a custom function, as in `file.py:function`
         function = registry.find(key, change.kind, base)
         is_whole_test_set = is_test_set and share == 1
         new_records = _apply_custom_change(data, old_records, function, rng, key, may_resize=is_whole_test_set)
         if is_whole_test_set:  # All records were replaced, so there are no unchanged ones to merge them with.
-            return new_records
+            changed, labels = new_records
+            return (np.insert(changed, changed.shape[1], 1, axis=1) if protects_intercept(data) else changed), labels
     else:
         new_records = _apply_built_in_change(data, old_records, change, key)
 
     features = subset.features.copy()
     labels = subset.labels.copy()
-    features[chosen], labels[chosen] = new_records
+    features[inputs][chosen], labels[chosen] = new_records
     return features, labels
 
 

@@ -6,7 +6,7 @@ from fractions import Fraction
 
 import numpy as np
 import pytest
-from support.runs import prepared_run
+from support.runs import final_result, prepared_run
 
 import fedsim
 from fedsim import Mix, Rows, SyncAlgorithm
@@ -225,7 +225,7 @@ def test_a_run_diverges_as_foretold(tmp_path):
     assert tracking.worst_growth == pytest.approx(1.4917, abs=1e-3)
     assert "Diverges for some problem" in tracking.text()
     assert any("lazy" in advice for advice in tracking.advice)
-    result = fedsim.run(write(tracking, tmp_path / "worst.yaml"), folder=tmp_path / "run")
+    result = final_result(fedsim.run, write(tracking, tmp_path / "worst.yaml"), folder=tmp_path / "run")
     distance = result.metrics["distance"].to_numpy()
     assert (distance[-1] / distance[-11]) ** (1 / 20) == pytest.approx(tracking.worst_growth, rel=1e-3)
 

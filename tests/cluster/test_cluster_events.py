@@ -18,7 +18,14 @@ CLUSTER = {"compute": SLOW, "links": {"upload": 10, "latency": 0.01}}
 BASE = {
     "topology": {"kind": "ring", "n": 12},
     "problem": {"kind": "least_squares", "data": {"kind": "synthetic_regression", "dim": 4, "samples": 96}},
-    "algorithm": {"kind": "a2cid2", "step": 0.1, "batch": {"size": 4}, "eta": 0.3, "alpha_t": 0.8},
+    "algorithm": {
+        "kind": "a2cid2",
+        "step": 0.1,
+        "batch": {"size": 4},
+        "eta": 0.3,
+        "alpha_t": 0.8,
+        "equalise_speeds": False,
+    },
     "schedule": {"horizon": 12},
     "record": {"every": 3},
 }

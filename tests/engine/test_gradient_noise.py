@@ -11,7 +11,7 @@ import yaml
 from golden.cases import CASES
 from scipy import stats
 from support.launching import cli, launch, needs_mpi
-from support.runs import interrupted_run, prepared_run
+from support.runs import final_result, interrupted_run, prepared_run
 
 import fedsim
 from fedsim.columns import Counts
@@ -286,7 +286,7 @@ def test_noisy_gradients_get_no_certificate():
 def test_a_noise_floor_around_the_start_is_no_divergence(problem, eta, is_unstable):
     """From the minimiser, noise spreads the models. Only above the step 2/9 does their spread keep growing."""
     algorithm = {"kind": "decentralized_sgd", "eta": eta, "order": "mix_first"}
-    result = fedsim.run(topology=RING, problem=problem, algorithm=algorithm, schedule={"horizon": 60})
+    result = final_result(fedsim.run, topology=RING, problem=problem, algorithm=algorithm, schedule={"horizon": 60})
     assert result.facts["diverged"] == is_unstable
 
 
@@ -310,7 +310,8 @@ def test_the_records_of_a_minibatch_of_saga_share_their_noise(tmp_path):
 @pytest.mark.parametrize(("eta", "is_stable"), [(0.1, True), (2.1, False)])
 def test_a_run_on_its_noise_floor_is_not_called_divergent(eta, is_stable, tmp_path):
     """Its note names the noise, and an unstable step is still found."""
-    result = fedsim.run(
+    result = final_result(
+        fedsim.run,
         topology={"kind": "complete", "n": 4},
         problem={"kind": "quadratic", "centres": np.full((4, 10), 0.1).tolist(), "gradient_noise": 5},
         algorithm={"kind": "dproxsgt", "eta": eta},

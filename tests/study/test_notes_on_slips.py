@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from support.runs import final_result
 from torch import nn
 
 import fedsim
@@ -91,7 +92,8 @@ def test_a_black_box_gets_the_round_and_a_generator_that_follows_the_seed(tmp_pa
 def test_a_start_at_the_minimiser_is_no_divergence(method, eta, every, diverges, tmp_path):
     """Stable methods leave the minimiser, and return or level off. An unstable step size still gets its note."""
     centres = np.random.default_rng(0).normal(size=(6, 3))
-    result = fedsim.run(
+    result = final_result(
+        fedsim.run,
         topology={"kind": "ring", "n": 6},
         problem={"kind": "quadratic", "centres": centres - centres.mean(axis=0)},
         algorithm={"kind": method, "eta": eta},

@@ -536,8 +536,10 @@ class Project:
         sections = copy.deepcopy({**kind.base, **(kind.private if private else {}), "schedule": {"horizon": 4}})
         if task := sections["problem"].get("data"):
             options = {"task": task, **kind.held_out}
-            in_file = {"kind": "csv", "file": f"{task}.csv", "label": "y", **options}
+            in_file = {"kind": "csv", "file": f"{task}.csv", "label": "y", "bias": False, **options}  # as the arrays
             sections["problem"]["data"] = (X, LABELS[task], options) if self.arrays else in_file
+            if sections["problem"].get("kind") == "ridge" and kind.key.startswith("problem.partition"):
+                sections["problem"]["weights"] = "samples"  # the default of the file
         *path, last = kind.key.split(".")
         inner = sections
         for part in path:

@@ -50,7 +50,7 @@ def dadao(rank):
 def constant_gradients(rank, kind):
     """Rank 0 is slow. Gossip keeps the mean, so the mean model has moved by the sum of all steps."""
     weight = torch.nn.Parameter(torch.zeros(2).double())
-    optimizer = fedsim.Optimizer([weight], {"kind": kind, "lr": 0.1}, "ring")
+    optimizer = fedsim.Optimizer([weight], {"kind": kind, "lr": 0.1, "equalise_speeds": False}, "ring")
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     moved = 0.0
     for _ in optimizer.batches(range(30)):
