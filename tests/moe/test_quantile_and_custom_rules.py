@@ -118,6 +118,23 @@ def test_quantile_equals_a_loop(sync, problem, keys):
     assert last(result) == pytest.approx(expected_bias, abs=1e-9)
 
 
+@pytest.mark.parametrize(
+    ("score_func", "sharpness", "mean", "most"),
+    [("softmax", 5, 0, 0.15), ("softmax", 8, 0, 0.3), ("sigmoid", 1, -14, 0.15), ("sigmoid", 1, 12, 0.15)],
+)
+def test_quantile_balances_routers_with_tiny_gaps_at_the_cut_off(score_func, sharpness, mean, most):
+    """Exact quantiles reach a MaxVio of 0.11 on these streams, and fixed margins from 4^-9 up to 1.4."""
+    generator = torch.Generator().manual_seed(0)
+    offsets = 0.5 * torch.randn(32, generator=generator)
+    balancer = fedsim.LoadBalancer(32, 8, score_func=score_func, bias_rule="quantile")
+    violations = []
+    for _ in range(30):
+        balancer(mean + sharpness * (torch.randn(2048, 32, generator=generator) + offsets))
+        balancer.update()
+        violations.append(balancer.maxvio)
+    assert np.mean(violations[-10:]) < most
+
+
 @pytest.mark.slow
 def test_quantile_balances_unlike_hosts_for_21_times_the_bytes():
     """The split of a batch among the hosts does not matter, and the counts replace the loads in the messages."""
