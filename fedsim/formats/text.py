@@ -7,7 +7,9 @@ import csv
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import accumulate
 from typing import Any
 
 from fedsim.errors import InputError
@@ -27,6 +29,8 @@ _QUOTED_OR_TUPLE_CELL = re.compile(rf'"[^"]*"|(?:^|(?<=,))\s*({TUPLE})\s*(?=,|$)
 # `#` starts a comment, but not in `Node#1`, `Node #1` and `#N/A`.
 NO_COMMENT = rf"(?<=\S)#|(?<=\s)#(?=\d)|{'|'.join(map(re.escape, ERRORS))}"
 COMMENT = re.compile(rf'((?:[^"#]|"[^"]*"|{NO_COMMENT})*+)#.*')
+# A comment line, or one whose quoted cells may contain line breaks.
+_LINE = re.compile(r'( *[#%].*|(?:(?<![^\s,;|])"[^"]*+(?:""[^"]*+)*"(?![^\s,;|])|.)*)\n')
 NUMBER = re.compile(r"[-+]?(\d{1,3}([.,' ]\d{3})+|\d+)([.,]\d*)?([eE][-+]?\d+)?")
 
 AMBIGUOUS_NUMBER = re.compile(r"[-+]?[1-9]\d{0,2}[.,]\d{3}")  # The mark in 1,234 may start decimals or group digits.
@@ -61,6 +65,17 @@ def decoded(data: bytes, name: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
+@contextmanager
+def long_cells() -> Iterator[None]:
+    """Let the module `csv` read cells of any length in this context."""
+    limit = csv.field_size_limit(2**31 - 1)
+    try:
+        yield
+    finally:
+        csv.field_size_limit(limit)
+
+
+@long_cells()
 def rows(file: str, text: str, allows_pipes: bool = False, keep_empty: bool = False) -> list[Row]:
     """Return the rows of a text table. Cells are separated by `;`, tab or `,`, or else by blanks.
 
@@ -84,12 +99,18 @@ def rows(file: str, text: str, allows_pipes: bool = False, keep_empty: bool = Fa
     return _with_plain_numbers(file, table, delimiter)
 
 
+def plain_text(text: str) -> str:
+    """Return a text with composed accents, ordinary blanks, and line ends of one character."""
+    text = unicodedata.normalize("NFC", text).replace("\r\n", "\n")
+    return text.replace("\N{NO-BREAK SPACE}", " ").replace("\N{NARROW NO-BREAK SPACE}", " ")
+
+
 def _content_lines(text: str) -> list[tuple[int, str]]:
     """Return the numbered lines of a text, without comments, empty lines, and the line `sep=` of Excel."""
-    text = unicodedata.normalize("NFC", text)
-    text = text.replace("\N{NO-BREAK SPACE}", " ").replace("\N{NARROW NO-BREAK SPACE}", " ")
-    lines = [(number, _without_comment(line)) for number, line in enumerate(text.split("\n"), start=1)]
-    lines = [(number, line) for number, line in lines if line]
+    text = plain_text(text)
+    whole_lines = _LINE.findall(f"{text}\n") if '"' in text else text.split("\n")
+    numbers = accumulate((line.count("\n") + 1 for line in whole_lines), initial=1)
+    lines = [(number, line) for number, line in zip(numbers, map(without_comment, whole_lines), strict=False) if line]
     if not lines:
         return []
     _, first_line = lines[0]
@@ -353,18 +374,20 @@ def whole_names(names: Iterable[str]) -> dict[str, str]:
     return {name: str(int(number)) for name, number in numbers.items()}
 
 
-def two_spellings(names: Iterable[Any]) -> tuple[str, str] | None:
+def two_spellings(names: Iterable[Any], ignores_inner_blanks: bool = False) -> tuple[str, str] | None:
     """Return the first two names that differ only in case, outer blanks or similar details, if there are any."""
     first_spellings = dict[str, str]()
     for name in map(str, names):
         normalised = unicodedata.normalize("NFKC", name).casefold().strip(" .")
+        if ignores_inner_blanks:
+            normalised = "".join(normalised.split())
         if normalised in first_spellings:
             return first_spellings[normalised], name
         first_spellings[normalised] = name
     return None
 
 
-def _without_comment(line: str) -> str:
+def without_comment(line: str) -> str:
     """Return a line without its `#` comment and its outer blanks. A line that begins with `%` becomes empty."""
     match = COMMENT.match(line) if "#" in line else None
     before_comment = match[1] if match else line

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import json
 import re
 from collections.abc import Collection, Mapping
 from functools import partial
@@ -23,6 +22,7 @@ from fedsim.data.readers.csv_layout import Request
 from fedsim.data.readers.csv_table import csv_columns
 from fedsim.errors import InputError
 from fedsim.formats.compressed import COMPRESSION_SUFFIXES, opened
+from fedsim.formats.nesting import parsed_json, refuse_deep_json
 from fedsim.formats.spreadsheets import first_sheet
 
 Columns = dict[str, NDArray[Any]]
@@ -228,8 +228,11 @@ def _of_json(path: Path, where: str, lines: bool) -> Columns:
     with opened(path, where) as file:
         try:
             if lines:
+                for number, line in enumerate(file, start=1):  # pyarrow would crash.
+                    refuse_deep_json(line, where, number)
+                file.seek(0)
                 return arrow_columns(pyarrow.json.read_json(file))
-            return frame_columns(_frame_of_json(json.load(file)))
+            return frame_columns(_frame_of_json(parsed_json(file.read(), where)))
         except (InputError, MemoryError):
             raise
         except (pyarrow.ArrowException, ValueError, TypeError, AttributeError) as error:

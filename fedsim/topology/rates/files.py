@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.errors import InputError
-from fedsim.formats.text import decoded, no_formula
+from fedsim.formats.text import decoded, no_formula, plain_text
 from fedsim.topology import search_path
 from fedsim.topology.readers import files
 from fedsim.topology.readers.edge_lists import edge_list
@@ -43,6 +43,7 @@ def _rates_by_names(rows: Sequence[tuple[str, str, str, float]], topology: Topol
     """Return the rates `[m]` from rows with their place for messages, two node names and a rate."""
     # `write_rates` escapes names that a spreadsheet would take for a formula. Both spellings are accepted here.
     node_numbers = {no_formula(name): i for i, name in enumerate(topology.names)}
+    node_numbers |= {plain_text(name).strip(): i for i, name in enumerate(topology.names)}  # as tables are read
     # The nodes 1 and 1.0 are equal in Python, so either may stand for the other.
     node_numbers |= {f"{name}.0": i for i, name in enumerate(topology.names) if name.isdecimal()}
     node_numbers |= {name.removesuffix(".0"): i for i, name in enumerate(topology.names)}

@@ -27,6 +27,7 @@ from fedsim.topology.topology import largest_part
 BIPARTITE = re.compile(r"^%\s*bip\b")  # bipartite graphs of KONECT, in which both sides are numbered from 1
 # Files of CAIDA have | as their separator. In other files, names may contain this character.
 PIPES = re.compile(r"(?:#.*\n|\s*\n)*[^\s|,;]+\|[^\s|,;]+(\||\n|$)")
+COLUMNS_OF_RATES = "u", "v", "rate"  # of the table that `fedsim rates` writes
 USUAL_WIDTH = 3  # Most lists of edges have two nodes and at most one weight in each row.
 
 
@@ -219,6 +220,9 @@ def _of_edges(
     # Read the nodes. A name such as 1.0 may become 1.
     spelling = tables.whole_names(name for cells in rows for name in (cells[source], cells[target]))
     invalid = {name for name in spelling if headers.NO_NODE.fullmatch(name)}
+    if tuple(head.columns) == COLUMNS_OF_RATES:  # Any text is a name, and may be protected from spreadsheets.
+        invalid &= {""}
+        spelling |= {name: name[1:] for name in spelling if name[1:] and tables.no_formula(name[1:]) == name}
     ends = []
     for line, cells in zip(lines, rows, strict=True):
         u, v = cells[source], cells[target]

@@ -12,7 +12,7 @@ import numpy as np
 
 from fedsim.errors import InputError, quoted
 from fedsim.formats.spreadsheets import first_sheet
-from fedsim.formats.text import Row, decoded, separator_of_names, split_names
+from fedsim.formats.text import Row, decoded, separator_of_names, split_names, without_comment
 from fedsim.topology.readers.listed import ListedGraph
 from fedsim.topology.readers.matrices import of_matrix
 from fedsim.topology.topology import as_number
@@ -53,21 +53,26 @@ def adjlist(file: str, data: bytes) -> ListedGraph:
     """Read lines with a node and its neighbours, separated by blanks, semicolons, tabs or commas."""
     import networkx as nx
 
-    lines = [line for line in decoded(data, file).split("\n") if line.strip() and not line.startswith("#")]
+    lines = [line for line in _uncommented_lines(file, data) if line.strip()]
     delimiter = separator_of_names(lines)
     tab_separated_lines = []
     for line in lines:
         names = [cell.removesuffix(":") for cell in split_names(line, delimiter)]  # `a: b c` equals `a b c`.
         tab_separated_lines.append("\t".join(name for name in names if name))
-    return of_networkx(file, nx.parse_adjlist(tab_separated_lines, delimiter="\t"), "lists of neighbours")
+    return of_networkx(file, nx.parse_adjlist(tab_separated_lines, "\0", "\t"), "lists of neighbours")
 
 
 def multiline_adjlist(file: str, data: bytes) -> ListedGraph:
     """Read lines with a node and its degree, each followed by a line for every neighbour and its attributes."""
     import networkx as nx
 
-    lines = ("\t".join(split_names(line.partition("#")[0], most=1)) for line in decoded(data, file).split("\n"))
-    return of_networkx(file, nx.parse_multiline_adjlist(filter(None, lines), delimiter="\t"), "multiline_adjlist")
+    lines = ("\t".join(split_names(line, most=1)) for line in _uncommented_lines(file, data))
+    return of_networkx(file, nx.parse_multiline_adjlist(filter(None, lines), "\0", "\t"), "multiline_adjlist")
+
+
+def _uncommented_lines(file: str, data: bytes) -> list[str]:
+    """Return the lines without comments. networkx must not look for them, since it would cut the name `site#1`."""
+    return [without_comment(line) for line in decoded(data, file).split("\n") if not line.startswith("#")]
 
 
 def gml(file: str, data: bytes) -> ListedGraph:

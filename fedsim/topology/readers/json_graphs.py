@@ -7,6 +7,7 @@ from collections.abc import Hashable
 from typing import Any
 
 from fedsim.errors import InputError
+from fedsim.formats.nesting import parsed_json
 from fedsim.topology.readers.edge_lists import of_table
 from fedsim.topology.readers.formats import cell_text, hashable, listed_graph, of_networkx
 from fedsim.topology.readers.listed import ListedGraph
@@ -22,7 +23,9 @@ def read(file: str, data: bytes) -> ListedGraph:
         InputError: the file has another structure. The message names the missing part.
     """
     try:
-        content = json.loads(data)
+        content = parsed_json(data, f"topology {file!r}")
+    except InputError:
+        raise
     except ValueError as error:
         raise InputError(f"topology {file!r}: not a JSON node-link graph: {error}") from None
 
