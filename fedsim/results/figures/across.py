@@ -45,7 +45,7 @@ _CAPTION_LINE_INCHES = 0.14
 
 
 def draw_across(
-    result: Result | StudyResult, key: str, out: Path | None, width: Width | None, shows_notes: bool
+    result: Result | StudyResult, key: str, out: Path | None, width: Width | None, shows_notes: bool, linear_axes: str
 ) -> Drawing:
     """Write the figure, with a panel for each value of the study's other reported keys.
 
@@ -96,7 +96,7 @@ def draw_across(
     with panels(n_rows, n_columns, (inches, height), is_for_paper, sharey=True) as (figure, axes):
         for axis, (title, points) in zip(axes.flat, series.items(), strict=False):
             values = [point.value for point in points]
-            _draw_panel(axis, values, [spreads[point.title] for point in points], looks)
+            _draw_panel(axis, values, [spreads[point.title] for point in points], looks, "x" in linear_axes)
             axis.set_xlabel(as_label(with_delta(key, key, result.runs)))
             axis.set_title(as_label(title), y=MISSED_BAND[1] + 0.08 if has_misses else None)
             if has_misses:
@@ -105,7 +105,7 @@ def draw_across(
             axis.axis("off")
 
         is_error = question.compares_costs or has_log_axis(observed(result.runs), question.metric)
-        _scale_answers(axes[0, 0], answers, is_error)
+        _scale_answers(axes[0, 0], answers, is_error and "y" not in linear_axes)
         label = with_delta(column_of(question.column).label, question.column, result.runs)
         if question.compares_costs:
             label += f" to {question.metric} {exact_text(question.target)}"
@@ -123,7 +123,11 @@ def draw_across(
 
 
 def _draw_panel(
-    axis: Axes, values: Sequence[float], spreads: Sequence[Mapping[str, Spread]], looks: Mapping[str, Look]
+    axis: Axes,
+    values: Sequence[float],
+    spreads: Sequence[Mapping[str, Spread]],
+    looks: Mapping[str, Look],
+    is_linear: bool,
 ) -> None:
     """Draw each variant's medians as the first lines of the axes, then the quartiles and the missing answers."""
     from matplotlib.transforms import offset_copy
@@ -146,7 +150,9 @@ def _draw_panel(
             style: dict[str, Any] = looks[name].line | {"linestyle": "none"}
             axis.plot([value], [np.mean(MISSED_BAND)], transform=in_band, clip_on=False, **style)
 
-    if values[0] > 0 and values[-1] >= LOG_SPAN * values[0]:
+    if is_linear:
+        axis.set_xscale("linear")
+    elif values[0] > 0 and values[-1] >= LOG_SPAN * values[0]:
         axis.set_xscale("log")
     elif values[0] == 0 and len(values) > 2 and values[-1] >= LOG_SPAN * values[1]:
         axis.set_xscale("symlog", linthresh=values[1])

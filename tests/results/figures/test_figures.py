@@ -349,3 +349,14 @@ def test_only_a_diverged_line_has_a_cross_and_the_target_has_its_label(tmp_path)
     assert list(target.get_ydata()) == [4, 4]
     assert [line for line in lines if line._unscaled_dash_pattern == target._unscaled_dash_pattern] == [target]
     assert "target" in words(tmp_path / "plots" / "loss.svg")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("linear", "scales"), [(None, "log log"), ("x", "linear log"), ("y", "log linear"), ("both", "linear linear")]
+)
+def test_each_axis_can_stay_linear(tmp_path, linear, scales):
+    """By default, unlike costs and a positive error both get logarithmic axes."""
+    found = study(tmp_path, [("A", 0, [9, 1]), ("B", 0, [9 / k for k in range(1, 200)])])
+    (axis,) = found.plot(metric="loss", against="bytes", out=tmp_path / "a.svg", linear=linear).figure.axes
+    assert f"{axis.get_xscale()} {axis.get_yscale()}" == scales
