@@ -29,7 +29,7 @@ USERS = Path(os.environ.get("FEDSIM_CACHE") or Path.home() / ".cache" / "fedsim"
 CACHE = USERS / "golden"
 KERNELS, KEPT = CACHE / "kernels", 10
 CAPTURED: Any = {"capture_output": True, "text": True}
-CODE = ("fedsim", "topologies", "scenarios")
+CODE = ("fedsim", "topologies", "scenarios", "clusters")
 COMPILED = re.compile(r"^(?:from|import) numba", re.MULTILINE)
 IMPORT = re.compile(r"^(?:from|import) (fedsim[\w.]*)(?: import (\([^)]*\)|.*))?", re.MULTILINE)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 import sys
 import traceback
 from collections.abc import Mapping
@@ -62,7 +63,8 @@ def _outcome(result: Any) -> Outcome:
     """Return digest, hashes of the last checkpoint's real numbers, counts and metrics of a run, or of a study."""
     outcome: Outcome = {"digest": result.digest, "state": {}, "counts": {}, "metrics": {}, "tables": {}}
     for run in result.runs:
-        label = f"{run.folder.name}: " if len(result.runs) > 1 else ""
+        # In a sweep, a folder's name ends with a hash, which includes the version of fedsim.
+        label = f"{re.sub('-[0-9a-f]{12}$', '', run.folder.name)}: " if len(result.runs) > 1 else ""
         totals, last = run.facts["totals"], run.metrics.iloc[-1].dropna()
         metrics = {name: float(value) for name, value in last.items() if name not in (*totals, "wall_seconds")}
         for part, found in (("state", _state(run.folder)), ("counts", totals), ("metrics", metrics)):
