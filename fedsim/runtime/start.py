@@ -78,6 +78,8 @@ def _read_start_value(scenario: Scenario) -> NDArray[np.float64]:
             numbers = value
         array = np.asarray(numbers).astype(np.float64, casting="same_kind")
     except (OSError, EOFError, ValueError, TypeError) as error:
+        if not isinstance(value, str):
+            raise InputError("start.value: its rows have different lengths. Give each node a whole model") from None
         raise InputError(f"start.value: {value!r} cannot be read as a .npy file of numbers: {error}") from None
     if not np.isfinite(array).all():
         raise InputError(f"start.value: {np.count_nonzero(~np.isfinite(array))} numbers are not finite")

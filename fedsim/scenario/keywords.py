@@ -18,7 +18,7 @@ class Settings(TypedDict, total=False):
     seeds: Any
     rates: Any  # a section, or the result of `gossip_rates`
     mixing: Any  # a section, or a matrix
-    start: Section
+    start: Any  # a section, or an array
     schedule: Section
     privacy: Section
     cluster: Section
