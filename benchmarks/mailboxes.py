@@ -64,8 +64,8 @@ def microseconds(n: int) -> tuple[float, float, float]:
     run = {"problem": PROBLEM, "rounds": WAKES // n}
     ring = {"kind": "ring", "n": n}
     ours, plain = fastest([plain_loop(n)], topology=ring | {"directed": True}, algorithm=SONATA, **run)
-    rates = {"kind": "uniform", "scale": "none"}
-    (compiled,) = fastest([], topology=ring, algorithm={"kind": "gossip_sgd", "step": ETA}, rates=rates, **run)
+    gossip = {"rates": {"kind": "uniform", "scale": "none"}, "engine": {"player": "waves"}}
+    (compiled,) = fastest([], topology=ring, algorithm={"kind": "gossip_sgd", "step": ETA}, **gossip, **run)
     return 1e3 * ours / n, 1e3 * plain / n, 1e3 * compiled / n
 
 
