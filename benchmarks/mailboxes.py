@@ -64,7 +64,7 @@ def microseconds(n: int) -> tuple[float, float, float]:
     run = {"problem": PROBLEM, "rounds": WAKES // n}
     ring = {"kind": "ring", "n": n}
     ours, plain = fastest([plain_loop(n)], topology=ring | {"directed": True}, algorithm=SONATA, **run)
-    gossip = {"rates": {"kind": "uniform", "scale": "none"}, "engine": {"player": "waves"}}
+    gossip = {"rates": {"kind": "uniform", "scale": "none"}, "engine": {"player": "kernel"}}
     (compiled,) = fastest([], topology=ring, algorithm={"kind": "gossip_sgd", "step": ETA}, **gossip, **run)
     return 1e3 * ours / n, 1e3 * plain / n, 1e3 * compiled / n
 
