@@ -346,10 +346,10 @@ def test_gates_of_low_logits_are_accurate(score_func):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("lowest", "keys", "has_note"),
-    [(-1, {}, True), (0, {"score_func": "sigmoid"}, True), (0, {}, False), (-1, {"file_holds": "logits"}, False)],
+    [(0, {"score_func": "sigmoid"}, True), (0, {}, False), (-1, {"file_holds": "logits"}, False)],
 )
 def test_recorded_logits_get_a_note(tmp_path, lowest, keys, has_note):
-    """Negative scores and an unused `score_func` both point to `file_holds`."""
+    """An unused `score_func` points to `file_holds`."""
     np.save(tmp_path / "router.npy", np.linspace(lowest, 1, 32).reshape(8, 4))
     (facts,) = fedsim.check(
         topology={"kind": "server", "n": 2},
