@@ -38,6 +38,7 @@ def predict(
     proba: Annotated[bool, typer.Option("--proba", help="Add the probability of each class.")] = False,
 ) -> None:
     """Predict a class, or a number in the units of the target, for each raw row. This needs no training data."""
+    from fedsim.results.ownership import refuse_as_output
     from fedsim.results.predictions import Predictor
     from fedsim.results.result import load_run
 
@@ -46,6 +47,7 @@ def predict(
     if file.exists() and rows.exists() and file.samefile(rows):
         raise InputError(f"{file}: the predictions would replace the new rows. Give another name")
     run = load_run(folder)
+    refuse_as_output(file, [run])
     with _warnings_as_notes():
         n_rows = Predictor(run, _which_model(node, best))._write(rows, file, with_probabilities=proba)
     print(f"{n_rows:,} predictions: {file}")
@@ -66,10 +68,12 @@ def export(
     import torch
 
     from fedsim.results.models import read_model, read_unlisted
+    from fedsim.results.ownership import refuse_as_output
     from fedsim.results.predictions import notes_on_choice
     from fedsim.results.result import load_run
 
     run = load_run(folder)
+    refuse_as_output(file, [run])
     which = _which_model(node, best)
     # The notes on this instance do not concern the file, which lacks all state outside of the `state_dict`.
     model, _ = read_model(run.complete_folder, "mean" if which is None else which, trained_in=run.folder)

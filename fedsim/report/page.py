@@ -31,7 +31,7 @@ from fedsim.results.comparison.section import texts
 from fedsim.results.comparison.tables import spread_text
 from fedsim.results.folder import PAGE, write_whole
 from fedsim.results.labels import Labels, labelled
-from fedsim.results.ownership import refuse_unsafe_folder
+from fedsim.results.ownership import refuse_as_output, refuse_unsafe_folder
 from fedsim.results.protected import protects
 from fedsim.results.result import Result, StudyResult, load, with_runs
 
@@ -58,6 +58,7 @@ def write(
     if out is None:
         refuse_unsafe_folder(result.folder)
     file = Path(out) if out else result.folder / FILE
+    refuse_as_output(file, [result])
     text = html(result, labels, metrics)
     with writing(file):
         file.parent.mkdir(parents=True, exist_ok=True)

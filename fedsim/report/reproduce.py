@@ -11,6 +11,7 @@ import yaml
 
 from fedsim.errors import shell_word
 from fedsim.results.folder import SCENARIO, RunFolder
+from fedsim.results.inputs import of_kind
 from fedsim.results.result import Result
 
 if TYPE_CHECKING:
@@ -143,7 +144,7 @@ def _notes(runs: list[Result]) -> list[str]:
             f"The scenarios of the first {MAX_SHOWN_SCENARIOS} runs are printed below. "
             "The folders of the runs contain all of them."
         )
-    file_names = sorted({name for run in runs for key in ("files", "node_files") for name in run.facts.get(key, {})})
+    file_names = sorted({name for run in runs for name in of_kind(run.facts["inputs"], "file", "node_file")})
     is_protected = any(run.facts.get("protects") for run in runs)
     if file_names and not is_protected:
         folders = ", ".join(dict.fromkeys(run.facts["base"] for run in runs))

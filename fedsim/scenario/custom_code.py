@@ -10,7 +10,6 @@ stored name to the object that the script passes for the same key, and compares 
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from pathlib import Path
@@ -19,7 +18,7 @@ from typing import Any
 from fedsim.components import registry
 from fedsim.errors import InputError
 from fedsim.scenario.learning_rate import resolve_lr_key
-from fedsim.scenario.provided_objects import NamedObjects, Provided
+from fedsim.scenario.provided_objects import NamedObjects, Provided, is_network
 from fedsim.system.authors import is_of_fedsim
 
 CODE = re.compile(r"(?P<module>.+\.py|\w+(\.\w+)*):[\w.]+")  # the name of a class or function
@@ -76,16 +75,10 @@ def _parts(given: Any, key: str = "") -> Iterator[tuple[str, Any]]:
         yield from _parts(part, key if name == "kind" else f"{key}.{name}".lstrip("."))
 
 
-def without_records(value: Any) -> Any:
-    """Return the settings of a network, and any other object as it is."""
-    networks = sys.modules.get("fedsim.problems.network")
-    return value._settings() if networks and isinstance(value, networks.Network) else value
-
-
 def _keys_of_object(value: Any, key: str) -> Mapping[str, Any]:
     """Return the keys that fedsim reads from a network, a method or one of its own components."""
-    if (settings := without_records(value)) is not value:
-        return settings
+    if is_network(value):
+        return value._settings()
     if is_dataclass(value) and not isinstance(value, type) and (is_of_fedsim(type(value)) or key == "algorithm"):
         return {member.name: getattr(value, member.name, None) for member in fields(value) if member.init}
     return {}

@@ -9,7 +9,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import asdict, dataclass, field, fields
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,39 +17,35 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim import __version__
-from fedsim.components import user_code
-from fedsim.parallel.collectives import connected
 from fedsim.privacy.ledger import FILE as LEDGER
 from fedsim.results.folder import MARKS, RUN, RunFolder, from_json, to_json, write_whole
+from fedsim.results.inputs import Inputs, differing, has_other_start, kind_of
 from fedsim.results.ownership import saved_scenario
 from fedsim.results.result import STUDY, Result, load
 from fedsim.results.versions import version_of
-from fedsim.runtime.inputs import of_all_ranks
-from fedsim.scenario.content import WEIGHTS
-from fedsim.scenario.custom_code import plain_keys_in, with_stored_names, without_hashes
+from fedsim.scenario.custom_code import with_stored_names, without_hashes
+from fedsim.scenario.provided_objects import WEIGHTS
+from fedsim.study.execution.pending import present_inputs
 
 if TYPE_CHECKING:
     from fedsim.scenario.load import Study
     from fedsim.scenario.scenario import Scenario
     from fedsim.system.job import Starts
 
+OTHER_WEIGHTS = f"key {WEIGHTS}"
 KEPT_SECTIONS = "engine", "checkpoint"  # They do not affect the results, so a restarted run keeps its first ones.
 
 
 @dataclass(frozen=True)
 class Mark:
-    """The trace of one call. Its dictionaries have a hash for each part, under the name that messages use.
+    """The trace of one call.
 
     Attributes:
         starts: the job's latest start that has made the call.
         created: nanoseconds since 1970 at the first one.
         arguments: hash of the call's arguments, without the content of its files and objects.
         source: for a sweep, the hash of its scenario as written.
-        version: that of fedsim. The marks of 0.12.0 lack this field and the next ones.
-        settings: the sections, the name and the seeds.
-        inputs: the files of data and code, and the records and the graph that the script has passed.
-        script: the Python objects, or None if they are unknown, as for another version. They may differ by chance.
-        latest_script: the other objects with which a restart has last continued the folder, if any.
+        inputs: the inputs of all its runs together, with a part for each section; see `results/inputs.py`.
         tolerated: the parts that may differ: initial weights, or the objects of a sweep, which then repeats its runs.
     """
 
@@ -57,37 +53,42 @@ class Mark:
     created: int
     arguments: str
     source: str
-    version: str = ""
-    settings: Mapping[str, str] = field(default_factory=dict)
-    inputs: Mapping[str, str] = field(default_factory=dict)
-    script: Mapping[str, str] | None = None
-    tolerated: Mapping[str, str] = field(default_factory=dict)
-    latest_script: Mapping[str, str] | None = None
+    inputs: Inputs = field(default_factory=dict)
+    tolerated: Inputs = field(default_factory=dict)
 
     @classmethod
     def of(cls, study: Study, starts: Starts, arguments: str) -> Mark:
-        """Return the mark of a new call. All ranks call this together, since each may have other records."""
-        source = _hash_of_source(study.source) if study.is_sweep else ""
-        settings: list[tuple[str, Any]] = [("name", study.name)]
-        files, evidence, script, tolerated = [], [], [], []
+        """Return the mark of a new call."""
+        inputs: list[tuple[str, Any]] = [("key name", study.name)]
+        tolerated = []
+        versions = __version__  # A call that repeats a trial has no runs.
         for run in (*study.tuning, *study.runs):
-            settings += [("seeds or variants", [run.seed, run.data_seed, run.variant]), ("problem", run.weights)]
+            inputs.append(("key seeds or variants", [run.seed, run.data_seed, run.variant]))
+            inputs.append(("key problem.weights", run.weights))
             sections = {name: section for name, section in run.sections.items() if name not in KEPT_SECTIONS}
-            files += [*run.resume_fingerprints()["files"].items(), *run.modules.items(), ("app", run.app_code())]
+            inputs += [(f"section {name}", without_hashes(_as_text(section))) for name, section in sections.items()]
+            of_run, of_objects = run.inputs(), run.inputs_of_objects()
+            versions = of_run["versions"]
+            inputs += [(part, hashed) for part, hashed in of_run.items() if kind_of(part) in ("file", "module", "app")]
             if study.is_sweep:
-                settings += sections.items()
-                tolerated += run.hashes_of_objects().items()
-                tolerated += [("functions", run.nonce)] if run.nonce else []
+                tolerated += [(f"key {key}", given.fingerprint) for key, given in run.script_objects.items()]
+                tolerated += [(part, value) for part, value in of_objects.items() if kind_of(part) == "key"]
                 continue
-            settings += [(name, without_hashes(_as_text(section))) for name, section in sections.items()]
-            settings += plain_keys_in(run.given).items()
-            for name, part in run.contents():
-                (tolerated if name == WEIGHTS else script).append((name, part.hash))
-                evidence += [(name, part.hash)] if part.is_evidence else []
-        inputs = _hash_by_name(files) | of_all_ranks(_hash_by_name(evidence), connected())
-        objects = of_all_ranks(_hash_by_name(script), connected())
-        hashes = _hash_by_name(settings), inputs, objects, _hash_by_name(tolerated)
-        return cls(starts, time.time_ns(), arguments, source, __version__, *hashes)
+            inputs += of_objects.items()
+            for name, part in (pair for given in run.in_given.values() for pair in given.bulk.items()):
+                if name == WEIGHTS:
+                    tolerated.append((OTHER_WEIGHTS, part.hash))
+                elif name == "frozen":
+                    inputs.append((name, part.hash))
+                else:  # The probe decides on records that code computes.
+                    inputs.append((f"{'values' if part.code else 'records in'} problem.{name}", part.hash))
+        source = _hash_of_source(study.source) if study.is_sweep else ""
+        hashes = (_hash_by_name(parts) | {"versions": versions} for parts in (inputs, tolerated))
+        return cls(starts, time.time_ns(), arguments, source, *hashes)
+
+    def is_comparable_to(self, other: Mark) -> bool:
+        """Return whether the hashes of two marks mean the same. Other versions may have other defaults, too."""
+        return self.inputs.get("versions") == other.inputs["versions"]
 
     def file_in(self, root: Path) -> Path:
         return root / MARKS.replace("*", str(self.created))
@@ -137,49 +138,41 @@ def read_marks(files: Iterable[Path]) -> list[Marked]:
         with suppress(OSError, ValueError, TypeError):  # The file may be that of another user.
             stored = json.loads(file.read_text(encoding="utf-8"))
             known = {member.name: stored[member.name] for member in fields(Mark) if member.name in stored}
-            if known.get("version") != __version__:
-                known["script"] = None
             marks.append(Marked(file.parent, Mark(**known)))
     return sorted(marks, key=lambda marked: marked.mark.created)
 
 
-def differing(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
-    """Return the names whose values differ."""
-    return [name for name in {**before, **now} if before.get(name) != now.get(name)]
+def changes_of_runs(root: Path, study: Study, built: Mapping[str, Inputs]) -> list[str]:
+    """Return the parts in which the stored runs differ from those of a study without a sweep.
 
-
-def changes_of_runs(root: Path, study: Study) -> list[str]:
-    """Return the parts in which the stored runs differ from those of a study without a sweep, apart from objects."""
+    `built` has the inputs that the problems of some runs have shown, by the names of their folders.
+    """
     results = load(root)
     variants = [run.facts.get("variant") for run in results.runs]
     if "sweep" in results.facts or variants != [run.variant for run in study.runs]:
-        return ["seeds or variants"]
-    return next(filter(None, map(_changes_of_run, results.runs, study.runs)), [])
+        return ["key seeds or variants"]
+    pairs = zip(results.runs, study.runs, strict=True)
+    return [*dict.fromkeys(part for old, new in pairs for part in _changes_of_run(old, new, built.get(new.folder, {})))]
 
 
-def _changes_of_run(stored: Result, run: Scenario) -> list[str]:
-    facts = stored.facts
-    run = replace(run, sections=with_stored_names(run.sections, stored.settings))
-    now = from_json(to_json(run.resume_fingerprints()))
-    # Only a run that has started knows these files. Those of other nodes may be on other hosts.
-    node_files = {name: hashed for name, hashed in facts.get("node_files", {}).items() if (run.base / name).exists()}
-    parts = user_code.changed(facts.get("loaded", {}) | node_files, run.base)
-    parts += [name for name, hashed in facts.get("files", {}).items() if now["files"].get(name) != hashed]
-    if stored.settings.get("keep") != run.keep:
-        parts.append("keep")
-    if facts.get("objects") and version_of(facts) != __version__:  # It may lack the code that the objects name.
-        now["files"] = facts["files"]
-        now["modules"] = {
-            name: hashed for name, hashed in now.get("modules", {}).items() if name in facts.get("modules", ())
-        } or None
-    if parts or all(facts.get(name) == now.get(name) for name in (*now, "cluster", "modules")):
-        return parts
-    # An earlier version has recorded fewer defaults, which this one adds when it reads the stored scenario.
-    saved = None if version_of(facts) == __version__ or facts.get("objects") else saved_scenario(stored)
-    if saved and saved.resume_fingerprints() == run.resume_fingerprints():
-        return []
-    sections = differing(saved.content() if saved else stored.settings, run.content())
-    return [name for name in sections if name not in ("name", "claim", *KEPT_SECTIONS)] or ["code"]
+def _changes_of_run(stored: Result, run: Scenario, built: Inputs) -> list[str]:
+    before, now = stored.facts["inputs"], present_inputs(stored, run)
+    # A run of another version may keep rules by which its problem is built, so it compares that when it continues.
+    is_of_this_version = version_of(stored.facts) == __version__ or "topology" not in stored.facts
+    parts = differing(before, {**now, **built} if is_of_this_version else now)
+    parts += [OTHER_WEIGHTS] * has_other_start(before, built)
+    sections = _changed_sections(stored._saved_settings, run)
+    if sections and not (is_of_this_version or stored.facts.get("objects")):  # Reading adds the present defaults.
+        sections = _changed_sections(saved_scenario(stored).content(), run)
+    return [*sections, *(part for part in parts if kind_of(part) not in ("settings", "section"))]
+
+
+def _changed_sections(stored: Mapping[str, Any], run: Scenario) -> list[str]:
+    before, now = (
+        {f"section {name}": value for name, value in content.items() if name not in ("name", "claim", *KEPT_SECTIONS)}
+        for content in (from_json(to_json(stored)), with_stored_names(run.content(), stored))
+    )
+    return differing(before, now)
 
 
 def hash_without_objects(value: Any) -> str:

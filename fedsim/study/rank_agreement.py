@@ -15,7 +15,7 @@ from fedsim import __version__
 from fedsim.errors import RunError
 from fedsim.files import sha256_of
 from fedsim.parallel.collectives import compute_on_root, connected, set_timeout
-from fedsim.scenario.description import description
+from fedsim.scenario.fingerprint import content
 
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
@@ -93,7 +93,7 @@ def _hashes_of_graphs(runs: Sequence[Scenario]) -> dict[str, str]:
             (graph.costs, graph.link_speeds, graph.link_latencies, graph.sites) for graph in graphs
         ],
     }
-    return {words: description(part) for words, part in parts.items()}
+    return {words: content(part).hash for words, part in parts.items()}
 
 
 def _compared_settings(run: Scenario) -> dict[str, Any]:

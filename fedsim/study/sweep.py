@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from itertools import chain, count
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack
@@ -17,17 +16,19 @@ from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.results.comparison.curves import outcome_summary
 from fedsim.results.folder import RUN
 from fedsim.results.ownership import guarded, is_own, named_by_user, refuse_unsafe_folder
-from fedsim.results.result import STUDY, StudyResult, load
+from fedsim.results.result import STUDY, StudyResult, load, pinned
 from fedsim.results.saved_scenarios import load_again, load_scenario
 from fedsim.results.trials import TABLE, offsets_in
 from fedsim.scenario.keywords import Sections
 from fedsim.scenario.load import Study
 from fedsim.scenario.overrides import parse_overrides
+from fedsim.study.changes import remembering_changes
 from fedsim.study.execution.driver import numbered, run_study
 from fedsim.study.execution.executors import Executor, Workers
 from fedsim.study.folder import attach_folder_to_errors, refuse_unwritable
 from fedsim.study.rank_agreement import on_root, refuse_disagreement
 from fedsim.study.restarts import Call, remove_own_markers
+from fedsim.study.sweep_folders import default_folder, has_results_other_than_sweep, remember_task
 
 if TYPE_CHECKING:
     from fedsim.runtime.play import Progress
@@ -58,7 +59,8 @@ def sweep(
         scenario: as for `run`.
         overrides: as for `run`. They can also contain axes, such as `{"sweep.algorithm.eta": [0.1, 1]}`.
         short: as for `run`.
-        folder: folder for the results (default `runs/NAME`). Results of earlier calls in it are reused.
+        folder: folder for the results. Results of earlier calls in it are reused. The default is `runs/NAME`, with a
+            number if that has a sweep which differs in more than the values of its grid, seeds and added variants.
         cell: run only the cell with this number (see `numbered`).
         progress: function that is called after every cell, as `progress("cells", n_ended, n_cells, details)`. In
             `details`, "failed" is the number of failed runs, and "metric" names the compared metric. "best" maps each
@@ -154,16 +156,19 @@ def run_sweep(
         if workers:
             raise InputError(f"--cell {cell}: a single cell runs in this process. Remove --cell, or the executor")
 
-    study_folder = Path(folder or on_root(lambda: default_folder(study.name)))
+    study_folder = Path(folder or on_root(lambda: default_folder(study.name, study.source)))
     on_root(lambda: _refuse_unusable(study_folder))  # Only the first process of a job checks the folder.
     with (
         _restricting_copied_code(study, study_folder),
         attach_folder_to_errors(study_folder, removes_if_rejected=not folder),
+        remembering_changes((*study.tuning, *study.runs)),
     ):
+        on_root(lambda: remember_task(study_folder, study.source))
         if call:
             call.mark(study_folder, study)
         remove_own_markers(study_folder)
-        return run_study(study, study_folder, progress, cell=cell, workers=workers)
+        result = run_study(study, study_folder, progress, cell=cell, workers=workers)
+        return pinned(result) if connected().rank == 0 or (study_folder / STUDY).exists() else result
 
 
 def continue_sweep(source: Mapping[str, Any], root: Path, progress: Progress | None) -> StudyResult:
@@ -173,26 +178,13 @@ def continue_sweep(source: Mapping[str, Any], root: Path, progress: Progress | N
     return run_sweep(study, root, progress=progress)
 
 
-def default_folder(name: str) -> str:
-    """Return `runs/NAME`, with a number if it has other results than a sweep, which would be continued."""
-    names = chain([name], (f"{name}-{number}" for number in count(2)))
-    folders = (Path("runs", name) for name in names)
-    return str(next(folder for folder in folders if not _has_results_other_than_sweep(folder)))
-
-
 def _refuse_unusable(root: Path) -> None:
     """Check that a folder is writable, and contains no results except for an earlier sweep, which is continued."""
-    if _has_results_other_than_sweep(root):
+    if has_results_other_than_sweep(root):
         raise InputError(
             f"{root}: this folder contains results that are not a sweep. Choose another folder, or remove it"
         )
     refuse_unwritable(root)
-
-
-def _has_results_other_than_sweep(root: Path) -> bool:
-    if (root / RUN).exists():
-        return True
-    return (root / STUDY).exists() and "sweep" not in StudyResult(root).facts
 
 
 def _restricting_copied_code(study: Study, folder: Path) -> AbstractContextManager[None]:

@@ -1,4 +1,4 @@
-"""All hashes of a function cover the values that it reads, and no others."""
+"""The hash of a function covers the values that it reads, and no others."""
 
 import importlib
 import sys
@@ -10,11 +10,8 @@ import numpy as np
 import pytest
 import torch
 
-from fedsim.scenario.content import content
-from fedsim.scenario.description import description
-from fedsim.scenario.fingerprint import fingerprint
+from fedsim.scenario.fingerprint import content, fingerprint
 
-HASHES = [fingerprint, content, description]
 # Each script defines `f`, which reads the number USED, and not the number UNUSED.
 SCRIPTS = {
     "attribute": "args = Namespace(a=USED, b=UNUSED)\ndef f(): return args.a",
@@ -57,21 +54,19 @@ def function_of(script, used=1, unused=1):
     return variables["f"]
 
 
-@pytest.mark.parametrize("hashed", HASHES)
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_a_hash_has_the_values_that_a_function_reads(hashed, name):
+def test_a_hash_has_the_values_that_a_function_reads(name):
     """It ignores the others, and runs no property."""
-    first, other_unused, other_used = (hashed(function_of(SCRIPTS[name], *k)) for k in [(1, 1), (1, 2), (2, 1)])
+    first, other_unused, other_used = (fingerprint(function_of(SCRIPTS[name], *k)) for k in [(1, 1), (1, 2), (2, 1)])
     assert first == other_unused != other_used
 
 
-@pytest.mark.parametrize("hashed", HASHES)
-def test_a_call_that_imports_a_module_leaves_the_hash_unchanged(hashed):
+def test_a_call_that_imports_a_module_leaves_the_hash_unchanged():
     """A restarted script skips its finished calls."""
     function = function_of("def f():\n from project.config import a\n return a")
-    before = hashed(function)
+    before = fingerprint(function)
     function()
-    assert hashed(function) == before
+    assert fingerprint(function) == before
 
 
 def test_a_module_of_the_user_is_no_library_because_of_its_name(monkeypatch):
@@ -84,15 +79,14 @@ def test_a_module_of_the_user_is_no_library_because_of_its_name(monkeypatch):
     assert not first.unread
 
 
-@pytest.mark.parametrize("hashed", [content, description])
-def test_a_view_is_hashed_like_its_copy_without_one(hashed):
+def test_a_view_is_hashed_like_its_copy_without_one():
     """These windows have 32 MB."""
     windows = np.lib.stride_tricks.sliding_window_view(np.arange(16_000.0), 256)
     tracemalloc.start()
-    of_view = hashed(windows)
+    of_view = fingerprint(windows)
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert peak < 8 << 20
-    assert of_view == hashed(windows.copy())
+    assert of_view == fingerprint(windows.copy())
     tensor = torch.arange(6000.0).unfold(0, 256, 1)
-    assert hashed(tensor) == hashed(tensor.contiguous()) != hashed(tensor.flip(0))
+    assert fingerprint(tensor) == fingerprint(tensor.contiguous()) != fingerprint(tensor.flip(0))

@@ -58,7 +58,7 @@ def test_other_graphs_orders_weights_and_rates_are_errors(sections_of, words):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", ["data", "initial model", None])
+@pytest.mark.parametrize("part", ["the records", "the initial model", None])
 def test_other_data_and_initial_models_get_a_warning(monkeypatch, tmp_path, capsys, part):
     """A single other number suffices, and the job still finishes."""
     local = threading.local()
@@ -71,8 +71,8 @@ def test_other_data_and_initial_models_get_a_warning(monkeypatch, tmp_path, caps
         with in_turn:
             torch.manual_seed(3)
             model, features = torch.nn.Linear(3, 2), torch.randn(40, 3)
-            features[17, 1] += transport.rank * (part == "data")
-            model.bias.data[1] += transport.rank * (part == "initial model")
+            features[17, 1] += transport.rank * (part == "the records")
+            model.bias.data[1] += transport.rank * (part == "the initial model")
             problem = fedsim.Network(model, (features, torch.arange(40) % 2))
             prepared = build.prepare(load_study(SCENARIO | {"problem": problem}).runs[0])
         return play(prepared, tmp_path)

@@ -3,7 +3,6 @@
 import json
 import os
 import random
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -230,17 +229,17 @@ fedsim.run(
 @needs_mpi
 @pytest.mark.parametrize("job", ["named", "requeued"])
 def test_the_records_and_objects_of_every_rank_count(tmp_path, job):
-    """Another record on rank 1 is an error. Another loss there gets a note, and the lost rounds count."""
+    """Another record or loss on rank 1 is an error. The unchanged job continues, and the lost rounds count."""
     (tmp_path / "job.py").write_text(OWN_RECORDS)
     environment = os.environ | ({"FEDSIM_JOB": "pod"} if job == "named" else {})
-    _, record, loss = (
+    _, record, loss, same = (
         subprocess.run(
             command("mpi", 2, "job.py", change, job), cwd=tmp_path, env=environment, capture_output=True, text=True
         )
-        for change in ("none", "record", "loss")
+        for change in ("none", "record", "loss", "same")
     )
-    assert re.search(r"differs in problem\.clients|other objects \(data\)", record.stderr), record.stderr
-    assert loss.returncode == 0, loss.stderr
+    assert "differs in the records" in record.stderr
+    assert "the losses or gradients" in loss.stderr
+    assert same.returncode == 0, same.stderr
     facts = fedsim.load(tmp_path / "out").facts
-    assert facts["changed_inputs"] == ["problem.loss"]
     assert (facts["privacy"]["releases"], fedsim.load(tmp_path / "out").last("round")) == (30, 28)

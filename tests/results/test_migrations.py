@@ -4,15 +4,17 @@ import json
 import re
 import shutil
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
-from support.formats import unpack
+from support.formats import VERSIONS, unpack
 from support.runs import interrupted_run
 
 import fedsim
 from fedsim.algorithms.a2cid2 import GossipSGD
 from fedsim.report.page import write
 from fedsim.results.folder import RunFolder, write_facts
+from fedsim.results.inputs import of_kind
 from fedsim.results.migrations import FORMAT, to_1
 from fedsim.results.saved_scenarios import load_again
 from fedsim.topology.rates import build as rates
@@ -40,6 +42,29 @@ def test_a_read_only_folder_opens_and_stays_unchanged(version, name, tmp_path):
     finally:
         for path in paths:
             path.chmod(0o755)
+
+
+def test_only_the_migrations_name_a_release():
+    """All other code knows the present format alone. The states of optimisers have their own migration."""
+    package = Path(fedsim.__file__).parent
+    releases = "|".join(re.escape(version) for version in VERSIONS)
+    pattern = re.compile(rf"(?<![\d.])({releases})(?![\d.]*\d)|predates_\d")
+    files = {file.relative_to(package).as_posix(): file for file in package.rglob("*.py")}
+    naming = {name for name, file in files.items() if pattern.search(file.read_text(encoding="utf-8"))}
+    assert {name for name in naming if not name.startswith("results/migrations/")} == {"training/stored_states.py"}
+
+
+def test_the_hashes_of_files_of_an_earlier_version_still_count(tmp_path):
+    """Only those of its objects are unknown."""
+    unpack("0.14.0/data", tmp_path / "data")
+    run = fedsim.load(unpack("0.14.0/fitted/linear", tmp_path / "linear"))
+    name = next(iter(of_kind(run.facts["inputs"], "file", "node_file")))
+    fedsim.resume(run.folder, overrides=["schedule.horizon=1000"])
+    unpack("0.14.0/fitted/linear", run.folder)
+    with (tmp_path / name).open("a") as file:
+        file.write("\n")
+    with pytest.raises(fedsim.InputError, match=f"{name} changed since"):
+        fedsim.resume(run.folder, overrides=["schedule.horizon=1000"])
 
 
 def with_later_format(file):

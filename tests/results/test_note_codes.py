@@ -4,7 +4,7 @@ from pathlib import Path
 
 import fedsim
 from fedsim.errors import code_of
-from fedsim.results.comparison.notes import message_notes, notes_of
+from fedsim.results.comparison.notes import caveat_notes, notes_of
 from fedsim.results.migrations import current_study
 from fedsim.results.note_codes import coded_notes
 
@@ -23,7 +23,7 @@ def test_the_summary_of_seeds_does_not_depend_on_the_words_of_a_note(tmp_path, m
 def test_a_note_from_before_the_run_keeps_its_code(tmp_path):
     """Tables repeat the note on a method whose messages differ from its paper's."""
     result = fedsim.run(RING, algorithm={"kind": "admm"}, channel={"noise": 0.1}, folder=tmp_path)
-    (note,) = message_notes(result)
+    (note,) = caveat_notes(result)
     assert result.facts["note_codes"] == {note: "other messages"}
 
 

@@ -1,5 +1,6 @@
 """Metrics on training records, and the objects with which a run is resumed."""
 
+from contextlib import nullcontext
 from dataclasses import dataclass
 
 import numpy as np
@@ -128,20 +129,18 @@ def network(split=0, activation=nn.Tanh, test_factor=1, **keys):
     ("common", "change", "parts"),
     [
         ({}, {}, None),
-        ({}, {"test_factor": 2}, ["data"]),
+        ({}, {"test_factor": 2}, "the records"),
         ({"step": step}, {}, None),
-        ({"step": step}, {"split": 1}, ["data"]),
-        ({}, {"activation": nn.ReLU}, ["problem.model"]),
-        ({"loss": nn.CrossEntropyLoss()}, {"loss": nn.CrossEntropyLoss(label_smoothing=0.1)}, ["problem.loss"]),
+        ({"step": step}, {"split": 1}, "the records"),
+        ({}, {"activation": nn.ReLU}, "the code of problem.model"),
+        ({"loss": nn.CrossEntropyLoss()}, {"loss": nn.CrossEntropyLoss(label_smoothing=0.1)}, "losses or gradients"),
     ],
 )
 def test_a_resumed_run_names_its_changed_objects(common, change, parts, tmp_path):
-    """A note names the changed part, and stays after a further resumption."""
+    """The error names the changed part."""
     fedsim.run(
         **USUAL, problem=network(**common), algorithm={"kind": "fedavg", **STEPS}, checkpoint={}, folder=tmp_path
     )
     problem = network(**common | change)
-    for horizon in (4, 5):
-        facts = fedsim.resume(tmp_path, problem=problem, overrides={"schedule.horizon": horizon}).facts
-        assert facts.get("changed_inputs") == parts
-        assert sum("changed objects" in note for note in facts["notes"]) == bool(parts)
+    with pytest.raises(fedsim.InputError, match=parts) if parts else nullcontext():
+        fedsim.resume(tmp_path, problem=problem, overrides={"schedule.horizon": 4})

@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -138,6 +139,35 @@ def test_a_requeued_job_needs_no_folder(script):
     log = " ".join(Path(f"slurm-{job}.out").read_text().split())
     assert log.count("+ srun") == 2
     assert log.count("continues runs/run from its last checkpoint") == 1
+
+
+SCRIPT = """
+import argparse, json, time
+import fedsim, hook
+
+args = argparse.Namespace(shift=1.5, started=time.time())
+
+def value(node, x):
+    return (x - node - vars(args)["shift"]).square().sum()
+
+fedsim.run(json.load(open("run.yaml")), problem=fedsim.Formula(value, 4, {"x": 2}), progress=hook.brake)
+"""
+
+
+def test_a_requeued_script_with_a_time_in_its_arguments_continues():
+    """It keeps its folder, and gets no note. The digest is that of a plain run."""
+    Path("script.py").write_text(SCRIPT)
+    options = "--parsable --requeue --open-mode append --nodes 1 --ntasks 1 --time 30"
+    job = shell(f"sbatch {options} --wrap 'srun {sys.executable} script.py'")
+    wait_for_observation()
+    shell(PREEMPT)
+    assert fedsim.load("runs/run").status == "interrupted"
+    Path("finish").touch()
+    wait_for_empty_queue()
+    assert "continues runs/run from its last checkpoint" in " ".join(Path(f"slurm-{job}.out").read_text().split())
+    shell(f"{sys.executable} script.py")
+    requeued, plain = map(fedsim.load, sorted(Path("runs").iterdir()))
+    assert (requeued.digest, requeued.facts["notes"]) == (plain.digest, plain.facts["notes"])
 
 
 def assert_plain_digests():

@@ -156,7 +156,7 @@ def test_a_run_resumes_without_the_hashes_that_released_versions_lack(tmp_path):
     with pytest.raises(InputError, match=r"links\.csv changed since the run started"):
         fedsim.resume("run")
     facts = json.loads((tmp_path / "run" / "run.json").read_text())
-    del facts["files"]["links.csv"]
+    del facts["inputs"]["file links.csv"]
     del facts["sha256"]
     (tmp_path / "run" / "run.json").write_text(json.dumps(facts))
     assert fedsim.resume("run").status == "finished"
@@ -255,7 +255,7 @@ def test_a_folder_of_texts_belongs_to_its_runs(name, tmp_path):
     with pytest.raises(InputError, match=f"texts/{name} changed"):
         read_pending_run(tmp_path / "run")
     folder = RunFolder(tmp_path / "run")
-    folder.write_run(folder.read_run() | {"files": {}})
+    folder.write_run(folder.read_run() | {"inputs": {}})
     assert read_pending_run(tmp_path / "run").digest() == run.digest()
 
 

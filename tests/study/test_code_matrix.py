@@ -25,6 +25,7 @@ from fedsim.errors import Stopped
 from fedsim.scenario.schema import FILE as SCHEMA
 from fedsim.scenario.sections import CLASS_BY_SECTION
 
+LONGER = {"schedule.horizon": 6}
 ONE_CELL = {"schedule.horizon": [4]}
 SEARCH = {"baselines": [], "select": {"metric": "loss", "trials": 3, "seeds": [100], "curves": False}}
 
@@ -63,21 +64,22 @@ class Events:
         self.pool.submit(importlib.invalidate_caches).result()
         return fedsim.sweep(sections, sweep=ONE_CELL, folder=self.folder / name, **options)
 
-    def resumed(self, is_edited):
+    def interrupt(self):
         def stop(run, now, horizon, row):
             if now == 2:
                 raise KeyboardInterrupt
 
         with pytest.raises((KeyboardInterrupt, Stopped)):
             fedsim.run(self.project.start(), checkpoint={"every": 1}, folder=self.folder / "run", progress=stop)
-        sections = self.project.start(is_edited)
+
+    def resumed(self, is_edited=False, **options):
         with_objects = {}
-        for name, section in sections.items():
+        for name, section in self.project.start(is_edited).items():
             try:
                 json.dumps(section)
             except TypeError:
                 with_objects[name] = section
-        return fedsim.resume(self.folder / "run", **with_objects)
+        return fedsim.resume(self.folder / "run", **with_objects, **options)
 
     def run(self):
         assert expected(self.name, False) != pytest.approx(expected(self.name, True), rel=1e-4)
@@ -95,21 +97,48 @@ class Events:
     def restart(self):
         for _ in range(2):
             self.assert_result(fedsim.run(self.project.start(), folder=self.folder / "run", requeued=True))
-        with pytest.raises(fedsim.InputError, match=r"another scenario|other objects"):
+        with pytest.raises(fedsim.InputError, match="another scenario"):
             fedsim.run(self.project.start(is_edited=True), folder=self.folder / "run", requeued=True)
 
     def resume(self):
-        result = self.resumed(is_edited=False)
-        assert result.runs[0].digest == fedsim.run(self.project.start()).runs[0].digest
-        assert "changed_inputs" not in result.runs[0].facts
+        if self.project.is_probed:
+            self.project.constant = "({} + 0 * STARTED)"
+        self.interrupt()
+        result = self.resumed()
+        whole = fedsim.run(self.project.start()).runs[0]
+        assert (result.runs[0].digest, result.runs[0].facts["notes"]) == (whole.digest, whole.facts["notes"])
         self.assert_result(result)
 
     def resume_after_edit(self):
-        try:
-            told = " ".join(self.resumed(is_edited=True).runs[0].facts["notes"])
-        except fedsim.InputError as error:
-            told = str(error)
-        assert re.search("changed objects|changed since|other objects|other mixing", told)
+        self.interrupt()
+        with pytest.raises(fedsim.InputError, match="changed since"):
+            self.resumed(is_edited=True)
+
+    def extension(self):
+        fedsim.run(self.project.start(), checkpoint={"every": 1}, folder=self.folder / "run")
+        with pytest.raises(fedsim.InputError, match="changed since"):
+            self.resumed(is_edited=True, overrides=LONGER)
+        assert self.resumed(overrides=LONGER).digest == fedsim.run(self.project.start(), overrides=LONGER).digest
+
+    def accepted_edit(self):
+        self.interrupt()
+        self.project.constant = "({} + 0 * abs(1))"
+        with pytest.raises(fedsim.InputError, match="accept_changes=True"):
+            self.resumed()
+        result = self.resumed(accept_changes=True)
+        assert "in spite of changes" in " ".join(result.runs[0].facts["notes"])
+        self.assert_result(result)
+
+    def hidden_input(self):
+        self.project.constant = "float(os.environ['CONSTANT'])"
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("CONSTANT", str(self.project.kind.constants[0]))
+            self.interrupt()
+            self.sweep_of(self.project.start())
+            patch.setenv("CONSTANT", str(self.project.kind.constants[1]))
+            with pytest.raises(fedsim.InputError, match="changed since"):
+                self.resumed()
+            self.assert_result(self.sweep_of(self.project.start()), is_edited=True)
 
     def workers(self):
         with pytest.MonkeyPatch.context() as patch:
@@ -157,7 +186,8 @@ class Events:
 
 
 def events_of(project):
-    events = ["run", "sweep", "restart", "resume", "resume_after_edit", "executor"]
+    events = ["run", "sweep", "restart", "resume", "resume_after_edit", "extension", "accepted_edit", "executor"]
+    events += ["hidden_input"] if project.is_probed else []
     events += ["workers"] if project.form in ("text", "variant:text") else []
     events += ["variants"] if project.place != "variant" else []
     events += ["noise", "noise_on_executor"] if project.kind.private else []
@@ -184,7 +214,7 @@ CELLS = list(cells())
     ("name", "form", "event"), [pytest.param(*cell[:3], marks=() if cell[3] else pytest.mark.long) for cell in CELLS]
 )
 def test_custom_code_is_never_stale_and_alike_in_every_form(workplace, tmp_path, monkeypatch, name, form, event):
-    """It gives the numbers of `file.py:name`. After an edit, it gives the new ones, an error or a note."""
+    """It gives the numbers of `file.py:name`. After an edit, it gives the new ones, or an error."""
     folder, pool = workplace
     monkeypatch.chdir(folder)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)  # Python would miss an edit within the same second.

@@ -98,7 +98,7 @@ def test_resume_compares_the_keys_next_to_arrays():
     """The folder's scenario lacks this section."""
     problem = {"kind": "ridge", "l2": 0.1, "data": (X, X.sum(axis=1))}
     interrupted_run(PLAIN | {"problem": problem}, folder="out", at=2)
-    with pytest.raises(fedsim.InputError, match=r"problem\.l2: got 0\.2, but the run started with 0\.1"):
+    with pytest.raises(fedsim.InputError, match=r"problem\.l2 changed since"):
         fedsim.resume("out", problem=problem | {"l2": 0.2})
     assert fedsim.resume("out", problem=problem).digest == fedsim.run(PLAIN, problem=problem).digest
 
@@ -112,7 +112,7 @@ def test_a_score_of_0_13_0_is_found_by_its_key():
     old_name, file = "function of a script 0123456789abcdef", Path("out/scenario.yaml")
     file.write_text(file.read_text().replace(name, old_name))
     facts = RunFolder(Path("out")).read_run()
-    facts["record"]["scores"]["mine"] = old_name
+    facts["inputs"]["section record"]["scores"]["mine"] = old_name
     RunFolder(Path("out")).write_run(facts)
     assert fedsim.resume("out", record=record).last("mine") == fedsim.run(PLAIN, record=record).last("mine")
 

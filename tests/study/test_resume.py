@@ -216,7 +216,7 @@ def test_a_run_whose_scenario_code_or_data_changed_is_not_resumed(tmp_path):
     for file, words in (
         (tmp_path / "own.py", "own.py changed since the run started"),
         (tmp_path / "lab.csv", "lab.csv changed since the run started"),
-        (tmp_path / "run" / "scenario.yaml", r"scenario.yaml \(its content\) changed"),
+        (tmp_path / "run" / "scenario.yaml", "the scenario changed"),
     ):
         before = file.read_text()
         file.write_text(before.replace("horizon: 12.0", "horizon: 14.0") if file.suffix == ".yaml" else before + "\n")
@@ -225,7 +225,7 @@ def test_a_run_whose_scenario_code_or_data_changed_is_not_resumed(tmp_path):
         file.write_text(before)
     file = tmp_path / "run" / "scenario.yaml"
     file.write_text(file.read_text().replace("every: 1.0", "every: 2.0"))
-    with pytest.raises(InputError, match="its record section"):
+    with pytest.raises(InputError, match="the section record"):
         fedsim.resume(tmp_path / "run")
     file.write_text(file.read_text().replace("every: 2.0", "every: 1.0"))
     assert fedsim.resume(tmp_path / "run").digest == fedsim.run(tmp_path / "s.yaml", folder=tmp_path / "whole").digest
@@ -243,7 +243,7 @@ def test_a_run_of_objects_goes_on_once_they_are_handed_back(tmp_path):
         fedsim.resume(tmp_path / "run")
     with pytest.raises(InputError, match=f"already contains results.*{call}"):
         fedsim.run(study, folder=tmp_path / "run")
-    with pytest.raises(InputError, match=r"started with other objects, which differ in topology.edges"):
+    with pytest.raises(InputError, match="the graph changed"):
         fedsim.resume(tmp_path / "run", **{**given, "topology": nx.complete_graph(12)})
     with pytest.raises(InputError, match=f"algorithm was not an object. Remove it. .*{call}"):
         fedsim.resume(tmp_path / "run", algorithm=study["algorithm"], **given)

@@ -46,6 +46,8 @@ BY_USERS = PRIVATE | {  # needs no gradients of single records
 }
 
 HEAD = """\
+import os, time
+STARTED = time.time()
 from argparse import Namespace
 from dataclasses import dataclass
 import numpy as np
@@ -513,6 +515,7 @@ class Project:
         self.place, _, rest = form.rpartition(":")
         self.way, _, self.arrays = rest.partition("+")
         self.section = self.kind.key.partition(".")[0]
+        self.constant = "{}"  # the code that stands for `@C@`
         self.stem = f"users_code_{next(_numbers)}"
 
     @property
@@ -520,6 +523,17 @@ class Project:
         has_way = ("object" if self.way == "imported" else self.way) in self.kind.ways
         has_table = "data" in self.kind.base["problem"]
         return has_way and (has_table or not self.arrays) and (self.place != "held" or self.kind.holder is not None)
+
+    @property
+    def is_probed(self):
+        """Whether the code belongs to losses, gradients or terms. A compiled loss cannot read the environment."""
+        is_compiled = self.kind.base["problem"].get("kind") == "linear"
+        return (
+            self.section == "problem"
+            and not is_compiled
+            and self.kind.metric == "loss"
+            and self.kind.base["algorithm"] != BOX["algorithm"]
+        )
 
     def start(self, is_edited=False, private=False):
         """Write the files, forget all objects as a new process does, and return the sections of the user's script."""
@@ -553,8 +567,13 @@ class Project:
 
     def _value(self, is_edited):
         kind = self.kind
-        for name, text in {self.stem: HEAD + textwrap.dedent(kind.code), f"{self.stem}_helper": kind.helper}.items():
-            text = text.replace("@C@", repr(kind.constants[is_edited])).replace("@HELPER@", f"{self.stem}_helper")
+        for name, text in {
+            self.stem: HEAD + textwrap.dedent(kind.code),
+            f"{self.stem}_helper": HEAD + kind.helper,
+        }.items():
+            text = text.replace("@C@", self.constant.format(kind.constants[is_edited])).replace(
+                "@HELPER@", f"{self.stem}_helper"
+            )
             Path(f"{name}.py").write_text(text)
         importlib.invalidate_caches()
         if self.way == "text":

@@ -101,6 +101,9 @@ def with_horizon(folder, before, after):
     assert f"horizon: {before}" in text
     file.write_text(text.replace(f"horizon: {before}", f"horizon: {after}"))
     digest = load_study(file, base=Path(facts["base"])).runs[0].digest()
-    write_facts(run, {**facts, "status": "interrupted", "scenario_digest": digest})
+    write_facts(
+        run,
+        {**facts, "status": "interrupted", "scenario_digest": digest, "inputs": facts["inputs"] | {"settings": digest}},
+    )
     manifest = folder / "checkpoint/manifest.json"
     manifest.write_text(manifest.read_text().replace(facts["scenario_digest"], digest))

@@ -13,6 +13,7 @@ from sklearn.datasets import dump_svmlight_file
 import fedsim
 from fedsim.errors import FedsimError
 from fedsim.parallel.collectives import connected
+from fedsim.results.inputs import of_kind
 
 N = 5
 RING = {"kind": "ring", "n": N, "order": "given"}
@@ -201,7 +202,8 @@ def run(case, **keys):
 def outcome(result):
     """Return everything of a run that must not depend on the ranks."""
     metrics = result.metrics.drop(columns=[name for name in result.metrics if "seconds" in name])
-    facts = {key: result.facts.get(key) for key in ("problem", "constants", "node_files")}
+    facts = {key: result.facts.get(key) for key in ("problem", "constants")}
+    facts["node_files"] = of_kind(result.facts["inputs"], "node_file") or None
     return {"digest": result.digest, "metrics": repr(metrics.to_dict("list")), **facts}
 
 

@@ -8,6 +8,7 @@ import torch
 
 import fedsim
 from fedsim.components import user_code
+from fedsim.results.folder import RunFolder
 from fedsim.system.authors import is_user_file, is_user_module
 from fedsim.system.tensor_bytes import tensor_bytes
 
@@ -66,7 +67,8 @@ def test_a_run_that_has_hashed_a_library_still_resumes(tmp_path, monkeypatch):
         checkpoint={"every": 1},
         folder="run",
     )
-    assert "hashed_library" in result.facts["modules"]
+    assert "module hashed_library" in result.facts["inputs"]
+    RunFolder(result.folder).write_run(result.facts | {"inputs": result.facts["inputs"] | {"versions": None}})
     monkeypatch.setattr(user_code, "is_user_file", is_user_file)
 
     helper.write_text("changed = True")

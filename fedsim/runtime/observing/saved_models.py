@@ -1,10 +1,12 @@
-"""Saves the models of a run: the mean model, the best mean model, and the models of all nodes if they are small."""
+"""Saves the models of a run: the mean model, the best mean model, and the models of all nodes."""
 
 from __future__ import annotations
 
 import hashlib
 import math
 from collections.abc import Mapping
+from contextlib import nullcontext
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,8 +17,10 @@ from numpy.typing import NDArray
 from fedsim.api.problem import private_dim, smooth_part
 from fedsim.api.rows import alike
 from fedsim.data.record_lists import RecordLists
-from fedsim.engine.row_blocks import Models, as_tensor, in_blocks
+from fedsim.engine.row_blocks import Models, RowBlocks, as_tensor, in_blocks, rows_of_piece
+from fedsim.files import whole
 from fedsim.parallel.collectives import broadcast_scalar, gather_rows
+from fedsim.parallel.transport import as_bytes
 from fedsim.problems.held_out import records_of
 from fedsim.results.client_metrics import write_clients
 from fedsim.results.folder import PREPARATION
@@ -33,7 +37,7 @@ if TYPE_CHECKING:
     from fedsim.runtime.observing.observation import Observation
     from fedsim.runtime.prepared import Prepared
 
-MOST_NODE_MODEL_BYTES = 1 << 30  # largest total size in bytes for which the models of all nodes are saved
+MOST_NODE_MODEL_BYTES = 1 << 30  # The models of all nodes are left out above this, unless they are the run's result.
 
 
 class ModelSaver:
@@ -123,15 +127,39 @@ class ModelSaver:
         # Holes count, because some file systems and most copies fill them.
         width = padded_width(len(common), self._slot, p.layout.n)
         are_too_large = p.layout.n * width * common.itemsize > MOST_NODE_MODEL_BYTES
-        if not self._wants_node_models() or are_equal or are_too_large:
+        are_result = p.has_personal_models and not (p.scenario.is_tuning or self._slot)
+        if not self._wants_node_models() or are_equal or (are_too_large and not are_result):
             return
-        rows = gather_rows(as_tensor(models).numpy(), p.layout)
-        if rows is None:  # Only rank 0 gets them.
-            return
-        if self._slot:
+        if not self._slot:
+            self._write_node_models(in_blocks(models), common)
+        elif (rows := gather_rows(as_tensor(models).numpy(), p.layout)) is not None:  # Only rank 0 gets them.
             write_padded_rows(self._folder / NODES_FILE, rows, p.topology.position, self._slot)
-        else:
-            write_rows(self._folder / NODES_FILE, rows, p.topology.position)
+
+    def _write_node_models(self, models: RowBlocks, common: NDArray[Any]) -> None:
+        """Write the rows `[n, width]` as a NumPy file. No rank holds more than one piece of them in addition."""
+        layout = self._prepared.layout
+        size = rows_of_piece(common.nbytes)
+        with whole(self._folder / NODES_FILE) if layout.rank == 0 else nullcontext() as file:
+            if file:
+                header = {"descr": common.dtype.str, "fortran_order": False, "shape": (layout.n, len(common))}
+                np.lib.format.write_array_header_1_0(file, header)
+            start = file.tell() if file else 0
+            for rank, (lo, hi) in enumerate(pairwise(layout.ranges)):
+                for begin in range(lo, hi, size) if layout.rank in (0, rank) else ():
+                    end = min(begin + size, hi)
+                    if rank == layout.rank:
+                        rows = np.ascontiguousarray(
+                            models.between(begin - lo, end - lo).numpy(force=True), common.dtype
+                        )
+                    else:
+                        rows = np.empty((end - begin, len(common)), common.dtype)
+                        layout.transport.exchange({}, {rank: as_bytes(rows)})
+                    if not file:
+                        layout.transport.exchange({0: as_bytes(rows)}, {})
+                        continue
+                    for node, row in zip(layout.topology.order[begin:end].tolist(), rows, strict=True):
+                        file.seek(start + node * common.nbytes)
+                        file.write(row.data)
 
     def _unlisted(self) -> UnlistedState | None:
         problem: Any = smooth_part(self._prepared.problem)

@@ -21,6 +21,7 @@ from fedsim.results.result import TUNING
 from fedsim.results.saved_scenarios import load_again
 from fedsim.scenario.load import Study
 from fedsim.study.execution.pending import PAUSE_SECONDS, State, allow_further_attempt, is_settled
+from fedsim.study.outdated import set_aside_outdated
 from fedsim.study.retime import without_retimed
 from fedsim.study.searches.scheduler import Search, in_lockstep
 from fedsim.study.study_files import add_trials
@@ -122,12 +123,14 @@ def _carry(place: Path, assignment: Assignment, simulate: Callable[[Path, Scenar
     if [search.key for search in searches] != [*assignment.tunings]:
         raise RuntimeError("the worker has other code, files or libraries than the command")
 
+    object_cache: dict[str, Any] = {}
     seeds_by_cell: dict[str | None, set[int]] = {}
     seconds_by_cell: defaultdict[str | None, float] = defaultdict(float)
 
     def create(batch: Batch) -> None:
         shared.refuse_changed_files()
         add_trials(batch, shared.root)
+        set_aside_outdated([(run, folder / run.folder) for run in batch], object_cache)
         for run in batch:
             seeds_by_cell.setdefault(run.variant, set()).add(run.seed)
 

@@ -1,6 +1,5 @@
 """A custom private method gets a note if it visibly reveals more than its epsilon says, and none if it is right."""
 
-import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -126,6 +125,5 @@ def test_the_note_on_a_leak_survives_a_resume(tmp_path):
     algorithm = Descent(send=interrupted_once)
     with pytest.raises(KeyboardInterrupt):
         fedsim.run(SCENARIO, algorithm=algorithm, checkpoint={"every": 2}, record={"every": 1}, folder=tmp_path)
-    notes = fedsim.resume(tmp_path, algorithm=algorithm).facts["notes"]
-    (note,) = [note for note in notes if not re.search("could not compare|changed objects", note)]  # Its list is empty.
+    (note,) = fedsim.resume(tmp_path, algorithm=algorithm).facts["notes"]
     assert WITHOUT_NOISE in note

@@ -22,7 +22,6 @@ from fedsim.problems.analytic import compiled, extreme_constants, least_squares
 from fedsim.problems.analytic.least_squares import LeastSquares
 from fedsim.problems.analytic.logistic import Logistic
 from fedsim.problems.analytic.quadratic import Quadratic, random_quadratic, shuffle
-from fedsim.results import models
 from fedsim.scenario.fingerprint import fingerprint
 from fedsim.topology import spectral
 from fedsim.topology.build import build
@@ -134,16 +133,6 @@ def test_quadratics_store_their_coefficients_once() -> None:
     problem = Quadratic(given[0], given[1])
     given[:] = 5.0
     assert (problem._reals == 1.0).all()
-
-
-def test_rows_are_written_in_the_order_of_the_nodes(tmp_path: Path) -> None:
-    """The file equals that of `np.save`, also if only few rows are copied together."""
-    rows, order = np.arange(12.0).reshape(4, 3), np.array([2, 0, 3, 1])
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(models, "BYTES_PER_COPY", 50)
-        models.write_rows(tmp_path / "ours.npy", rows, order)
-    np.save(tmp_path / "plain.npy", rows[order])
-    assert (tmp_path / "ours.npy").read_bytes() == (tmp_path / "plain.npy").read_bytes()
 
 
 def test_bounds_of_resistances_count_all_common_neighbours(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,9 +13,14 @@ from torch.utils.data import Subset, TensorDataset
 import fedsim
 from fedsim.data.records import Data
 from fedsim.problems.analytic.least_squares import LeastSquares
-from fedsim.scenario.description import description
+from fedsim.scenario.fingerprint import content
+from fedsim.scenario.provided_objects import Provided, inputs_of
 
 X, Y = np.arange(8.0).reshape(4, 2), np.array([0, 1, 0, 1])
+
+
+def hashed(value):
+    return content(value).hash
 
 
 def smoothed(amount):
@@ -33,7 +38,6 @@ def networks():
         network(nn.Tanh),
         network(nn.LeakyReLU),
         network(lambda: nn.LeakyReLU(0.2)),
-        network(penalise_bias=False),
         network(loss=nn.CrossEntropyLoss(label_smoothing=0.1)),
         network(loss=nn.CrossEntropyLoss(label_smoothing=0.2)),
         network(loss=lambda scores, labels: nn.functional.cross_entropy(scores, labels) * 2),
@@ -43,9 +47,9 @@ def networks():
 
 def test_a_network_counts_by_its_architecture_and_its_functions():
     """Its random initial weights do not count."""
-    hashes = [description(network._settings()) for network in networks()]
+    hashes = [repr(inputs_of("problem", Provided(network))) for network in networks()]
     assert len(set(hashes)) == len(hashes)
-    assert description(networks()[0]._settings()) == hashes[0]
+    assert repr(inputs_of("problem", Provided(networks()[0]))) == hashes[0]
 
 
 class Shifted(fedsim.Problem):
@@ -61,19 +65,21 @@ class Shifted(fedsim.Problem):
         return (x - self._shift).square().sum(1) / 2
 
 
-def test_custom_objects_are_described_by_their_fields_and_code(tmp_path):
-    """A file counts by its content, and a function by the constants around it."""
-    for name, text in {"a": "1", "b": "1", "c": "2"}.items():
-        (tmp_path / name).write_text(text)
+def test_custom_objects_count_by_their_fields_and_code():
+    """A function counts by the constants around it."""
 
-    def objects(file):
-        problems = Shifted(1.0), Shifted(2.0), Shifted(torch.ones(1)), Shifted(torch.zeros(1)), Shifted(1.0, file)
+    def objects():
+        problems = Shifted(1.0), Shifted(2.0), Shifted(torch.ones(1)), Shifted(torch.zeros(1)), Shifted(1.0, "a")
         weighted = [torch.nn.CrossEntropyLoss(torch.tensor([1.0, weight])) for weight in (1, 2)]
-        return [*problems, Shifted(1.0, tmp_path / "c"), smoothed(0.1), smoothed(0.2), *weighted]
+        return [*problems, smoothed(0.1), smoothed(0.2), *weighted]
 
-    described = [description(one) for one in objects(tmp_path / "a")]
+    described = [hashed(one) for one in objects()]
     assert len(set(described)) == len(described)
-    assert [description(one) for one in objects(tmp_path / "b")] == described
+    assert [hashed(one) for one in objects()] == described
+
+
+def test_code_is_told_from_the_values_that_it_reads():
+    assert content(smoothed(0.1)).code == content(smoothed(0.2)).code != content(lambda model, batch: 0).code
 
 
 class Config:
@@ -136,7 +142,7 @@ def test_a_custom_problem_counts_by_the_content_of_its_attributes(attributes):
     def hash_with(k):
         problem = Shifted(1.0)
         vars(problem).update(attributes(k))
-        return description(problem)
+        return hashed(problem)
 
     assert hash_with(1) == hash_with(1) != hash_with(2)
 
@@ -144,7 +150,7 @@ def test_a_custom_problem_counts_by_the_content_of_its_attributes(attributes):
 @pytest.mark.parametrize("shared", [[3, 3], X, torch.nn.ReLU(), Shifted(1.0)])
 def test_an_object_and_its_copy_count_alike(shared):
     """A worker gets a copy of an attribute, which may have been the default argument or a constant of a module."""
-    assert description([shared, shared]) == description([shared, copy.deepcopy(shared)])
+    assert hashed([shared, shared]) == hashed([shared, copy.deepcopy(shared)])
 
 
 def test_dual_gradients_leave_no_trace_in_a_subclass_of_least_squares():
@@ -152,6 +158,6 @@ def test_dual_gradients_leave_no_trace_in_a_subclass_of_least_squares():
         pass
 
     problem = Own(Data(X, X[:, 0], {}, "own", "regression"), [np.array([0, 1]), np.array([2, 3])], l2=0.1)
-    before = description(problem)
+    before = hashed(problem)
     problem.dual_gradient(torch.ones(2, 2, dtype=torch.float64), np.arange(2))
-    assert description(problem) == before
+    assert hashed(problem) == before

@@ -1,0 +1,94 @@
+"""Decides whether a stored run may be continued, extended or returned with the present inputs.
+
+All runs of a folder are compared before the first one continues, so an error leaves the folder unchanged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fedsim.results.inputs import OF_OBJECTS, Inputs, differing, is_acceptable, is_probed, kind_of
+from fedsim.runtime.build import prepare
+from fedsim.runtime.inputs import built_inputs
+from fedsim.runtime.run_json import topology_facts
+from fedsim.runtime.solutions import with_stored_solutions
+from fedsim.scenario.provided_objects import remember_changes
+from fedsim.study.execution.pending import present_inputs, refuse_changes
+from fedsim.study.plan import say
+from fedsim.study.rank_agreement import on_root
+
+if TYPE_CHECKING:
+    from fedsim.results.result import Result
+    from fedsim.scenario.scenario import Scenario
+
+# These facts show other objects even if their hashes are unknown.
+_SIZES = {"topology": ("n", "edges", "nodes"), "problem": ("dim", "model", "partition")}
+
+
+def needs_problem(facts: Mapping[str, Any]) -> bool:
+    """Return whether a run has started with inputs that only its built problem shows."""
+    inputs = facts["inputs"]
+    return "topology" in facts and bool(facts.get("objects") or inputs.get("probe") or "frozen" in inputs)
+
+
+def continued(run: Result, scenario: Scenario, folder: Path, cache: dict[str, Any], accepts_changes: bool) -> Scenario:
+    """Return the stored scenario of a run, with the changes that the user accepts. All ranks call this.
+
+    Args:
+        folder: the real folder, since this rank may have read the run from a copy.
+        cache: keeps the built objects for the run.
+
+    Raises:
+        Unavailable: an input has changed.
+    """
+    before, now = run.facts["inputs"], present_inputs(run, scenario)
+
+    def accepted_parts() -> list[str]:
+        parts = differing(before, now)
+        refuse_changes(folder, [part for part in parts if not (accepts_changes and is_acceptable(part))])
+        return parts
+
+    parts = on_root(accepted_parts)  # A changed file may not even be readable, so this comes before the problem.
+    if needs_problem(run.facts):
+        p = prepare(with_stored_solutions(scenario, folder), cache)
+        sizes = _sizes_in({"topology": topology_facts(p), "problem": {"dim": p.problem.dim, **p.problem.facts()}})
+        before, now = {**before, **_sizes_in(run.facts)}, now | sizes | built_inputs(p)
+        parts = on_root(accepted_parts)
+    if unknown := _unknown_parts(scenario, before, now):
+        say("note", f"{folder}: these parts cannot be compared, and count as unchanged: {', '.join(unknown)}")
+    return replace(scenario, accepted_changes={part: before.get(part) for part in parts} | scenario.accepted_changes)
+
+
+@contextmanager
+def remembering_changes(runs: Iterable[Scenario]) -> Iterator[None]:
+    """Let the objects of these runs keep their identity in this process, however the runs change them."""
+    try:
+        yield
+    finally:
+        remember_changes(given for run in runs for given in run.script_objects.values())
+
+
+def _sizes_in(facts: Mapping[str, Any]) -> dict[str, Any]:
+    sizes = {f"size {name}.{key}": facts[name][key] for name in _SIZES for key in _SIZES[name] if key in facts[name]}
+    if isinstance(partition := sizes.get("size problem.partition"), dict):
+        sizes["size problem.partition"] = {key: value for key, value in partition.items() if key != "header"}
+    return sizes
+
+
+def _unknown_parts(scenario: Scenario, before: Inputs, now: Inputs) -> list[str]:
+    """Name the objects for which neither a whole hash nor the probe vouches."""
+    has_probe = before.get("probe") and now.get("probe")
+    unknown = []
+    for key, given in scenario.script_objects.items():
+        has_hash = any(kind_of(part) in OF_OBJECTS and part.split()[1].startswith(key) for part in now)
+        unread = sorted({name for part in given.contents.values() for name in part.unread})
+        if has_hash and not (has_probe and is_probed(key)):
+            if before.get("versions") != now["versions"]:
+                unknown.append(key)
+            elif unread:
+                unknown.append(f"{key} ({', '.join(unread)})")
+    return unknown
