@@ -316,7 +316,7 @@ def test_a_model_is_exported_by_the_name_of_its_client_with_its_classes(tmp_path
     classes = json.loads((tmp_path / "zoe.pt.classes.json").read_text())
     assert classes == result.classes
     assert (np.array(classes)[model(X[:24]).argmax(1)] == names[:24]).mean() > 0.8
-    with pytest.raises(fedsim.InputError, match="no client is called 'zoo'"):
+    with pytest.raises(fedsim.InputError, match="node 'zoo' does not exist"):
         result.model("zoo")
 
 
