@@ -12,6 +12,7 @@ from torch.utils._pytree import tree_map_only
 
 from fedsim.api.problem import Problem
 from fedsim.errors import RunError, own_line
+from fedsim.problems.held_out import records_of
 from fedsim.system.generators import seeded
 from fedsim.system.modules import as_row, copied, from_row
 
@@ -185,19 +186,23 @@ def _row_of_state_dict(problem: Problem, state_dict: Mapping[str, Any], like: to
 
 def _client_data(problem: Any, node: int) -> ClientData | None:
     """Return the records of a node as NumPy arrays, or None if the problem has no data set."""
-    data = getattr(problem, "data", None)
-    if data is None:
+    if records_of(problem) is None:
         return None
+    data = problem.data
     if hasattr(problem, "client_records") and not data.vocabulary:
         # The problem prepares the records as its model gets them.
         records = problem.client_records(node)
-        features, labels = tree_map_only(torch.Tensor, lambda values: values.numpy(force=True), records)
+        features, labels = tree_map_only(torch.Tensor, _as_array, records)
     else:
         # Text (the only data with a vocabulary) and the data of other problems come straight from the data set.
         indices = problem.parts[node]
         features = _selected_records(data.features, indices, problem.dtype)
         labels = _selected_records(data.labels, indices, problem.dtype)
     return ClientData(features, labels, node)
+
+
+def _as_array(values: torch.Tensor) -> NDArray:
+    return (values.float() if values.dtype == torch.bfloat16 else values).numpy(force=True)  # NumPy has no bfloat16.
 
 
 def _selected_records(column: Any, indices: NDArray, model_type: torch.dtype) -> NDArray:

@@ -73,12 +73,12 @@ def test_check_describes_the_table(tmp_path):
     assert facts["data"] == plain["data"]
 
 
-def test_the_function_of_a_client_needs_no_records_that_numpy_can_represent(tmp_path):
-    """NumPy has no bfloat16."""
+def test_the_function_of_a_client_gets_its_records_despite_a_term(tmp_path):
+    """NumPy has no bfloat16, so these become float32."""
     received = set()
 
     def train(model, data, rng):
-        received.add(data)
+        received.add(data.features.dtype)
         return model, 1
 
     def step(model, batch):
@@ -87,7 +87,7 @@ def test_the_function_of_a_client_needs_no_records_that_numpy_can_represent(tmp_
     records = [(torch.full([3], i, dtype=torch.bfloat16), i % 2) for i in range(8)]
     problem = fedsim.Network(torch.nn.Linear(3, 2), records, step=step, **TERM)
     fedsim.run(SCENARIO, problem=problem, algorithm=Delegating(train), folder=tmp_path)
-    assert received == {None}
+    assert received == {np.dtype(np.float32)}
 
 
 def test_differences_of_values_refuse_mixed_precision():
@@ -157,16 +157,9 @@ def received_by_clients(attributes, term, folder):
     ],
     ids=["a tensor", "own client_records", "a number of parts", "parts with records", "features with gradients"],
 )
-def test_with_a_term_custom_attributes_data_and_parts_need_not_be_a_data_set(attributes, tmp_path):
-    assert set(received_by_clients(attributes, L1(0.1), tmp_path)) == {None}
-
-
-def test_without_a_term_custom_attributes_data_and_parts_give_the_records(tmp_path):
-    """An index outside of the data is an error."""
-    received = received_by_clients({"data": TABLE, "parts": [[3], [2], [0, 1], [1]]}, None, tmp_path / "right")
-    assert {data.node: data.features[:, 0].tolist() for data in received} == {0: [6], 1: [4], 2: [0, 2], 3: [2]}
-    with pytest.raises(IndexError):
-        received_by_clients({"data": TABLE, "parts": [[4], [2], [0, 1], [1]]}, None, tmp_path / "wrong")
+@pytest.mark.parametrize("term", [None, L1(0.1)], ids=["smooth", "with a term"])
+def test_custom_attributes_data_and_parts_need_not_be_a_data_set(attributes, term, tmp_path):
+    assert set(received_by_clients(attributes, term, tmp_path)) == {None}
 
 
 @pytest.mark.parametrize("copied", [copy.copy, copy.deepcopy, lambda problem: pickle.loads(pickle.dumps(problem))])

@@ -341,5 +341,5 @@ def test_an_archive_is_no_adjacency_matrix(tmp_path):
     """An .npz that calls itself .npy is rejected, and the error names it."""
     with (tmp_path / "many.npy").open("wb") as file:
         np.savez(file, a=np.eye(2))
-    with pytest.raises(InputError, match="not an adjacency matrix"):
+    with pytest.raises(InputError, match=r"'many\.npy': this file is compressed"):
         build({"file": "many.npy"}, tmp_path)
