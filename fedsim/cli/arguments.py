@@ -13,8 +13,8 @@ ScenarioFile = Annotated[
 ScenarioOrFolder = Annotated[
     Path,
     typer.Argument(
-        help="A scenario file, the folder of a finished run (with overrides), or the name of a scenario that comes with"
-        " fedsim (`fedsim list scenario`).",
+        help="A scenario file, a folder of results (with overrides or a new --folder), or the name of a scenario that"
+        " comes with fedsim (`fedsim list scenario`).",
         show_default=False,
     ),
 ]

@@ -5,7 +5,7 @@
 const COLOURS = ["#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000", "#882255"];
 const GREY = "#b9c1cc";
 const DASHES = [[], [9, 4], [10, 3, 2, 3], [2, 3]];
-const LEVEL_LABEL = { text_align: "right", x_offset: -4, y_offset: -2, text_font_size: "11px", text_color: "#8b95a4" };
+const LEVEL_LABEL = { text_align: "right", x_offset: -4, y_offset: -2, text_color: "#8b95a4" };
 const MARKERS = ["circle", "square", "triangle", "diamond"];
 // The colours of small to large errors, as in `fedsim plot --graph`.
 const HEAT = [
@@ -25,6 +25,7 @@ const FONT = getComputedStyle(document.body).fontFamily;
 const PANELS = 3;
 const PINNED_ROWS = 3;
 const STARS = 8; // on a curve that stands out
+const SLIDE = { width: 1600, height: 900, zoom: 2 }; // A saved figure has this size, and so much larger type and marks.
 const EVEN = 0.7; // If every edge has this share of the largest traffic, the traffic counts as even.
 
 const $ = (id) => document.getElementById(id);
@@ -48,7 +49,8 @@ const lookOf = (item) => ({
   width: item.standsOut ? 4.4 : 2.6,
 });
 const view = () => data.views.find((one) => one.title === $("view").value) ?? data.views[0];
-const isTicked = (variant) => state.ticked.get(variant.name) ?? (variant.look < COLOURS.length && !variant.sameAs);
+const isTicked = (variant) =>
+  state.ticked.get(variant.name.replace(/†$/, "")) ?? (variant.look < COLOURS.length && !variant.sameAs);
 const ticked = () => view()?.variants.filter(isTicked) ?? [];
 
 function extent(values) {
@@ -56,21 +58,21 @@ function extent(values) {
   return finite.reduce(([low, high], value) => [Math.min(low, value), Math.max(high, value)], [Infinity, -Infinity]);
 }
 
-function number(value) {
+function number(value, digits = 3) {
   const size = Math.abs(value);
   if (!Number.isFinite(value)) return "–";
-  if (size && (size < 1e-3 || size >= 1e15)) return value.toExponential(2).replace(/\.?0+e/, "e");
+  if (size && (size < 1e-3 || size >= 1e15)) return power(value, digits);
   const [unit, suffix] = [
     [1e12, "T"],
     [1e9, "G"],
     [1e6, "M"],
     [1e3, "k"],
   ].find(([unit]) => size >= unit) ?? [1, ""];
-  return Number((value / unit).toPrecision(3)) + suffix;
+  return Number((value / unit).toPrecision(digits)) + suffix;
 }
 
 // Errors span many orders of magnitude, for which the suffixes of `number` are unusual.
-const power = (value) => value.toExponential(2).replace(/\.?0*e\+?/, "e");
+const power = (value, digits = 3) => value.toExponential(digits - 1).replace(/\.?0*e\+?/, "e");
 const errorText = (value) => (value >= 1e3 && Number.isFinite(value) ? power(value) : number(value));
 const clockText = (clock) => clock.toLocaleString("en", { maximumFractionDigits: clock < 10 ? 3 : 1 });
 
@@ -87,85 +89,151 @@ function menu(id, values, name = (value) => value) {
   return select.value;
 }
 
-// Returns the range and the ticks of an axis. Bokeh leaves parts of a short logarithmic axis without labels.
+// Returns the type and the range of an axis.
 function axisOf(title, values, isLog, limits = []) {
   let [low, high] = extent(isLog ? values.filter((value) => value > 0) : values);
   if (low > high) [low, high] = [1, 1];
   low = Math.max(low, Math.min(limits[0] ?? low, high));
   high = Math.min(high, Math.max(limits[1] ?? high, low));
-  const decades = isLog ? Math.log10(high / low) : 0;
-  if (decades < 0.5) {
-    const margin = 0.04 * (high - low || Math.abs(high) || 1);
-    return { title, type: "linear", range: [low - margin, high + margin] };
+  if (isLog) {
+    const factor = high > low ? (high / low) ** 0.04 : 1.04;
+    return { title, type: "log", range: [low / factor, high * factor] };
   }
-  const [first, step] = [Math.floor(Math.log10(low)), Math.ceil(decades / 7)];
-  const powers = Array.from({ length: Math.ceil(decades) + 2 }, (_, k) => first + k).filter((k) => k % step === 0);
-  const ticks = powers.flatMap((k) => (decades < 2.5 ? [1, 2, 5] : [1]).map((digit) => Number(`${digit}e${k}`)));
-  return { title, type: "log", range: [low / 10 ** (0.04 * decades), high * 10 ** (0.04 * decades)], ticks };
+  const margin = 0.04 * (high - low || Math.abs(high) || 1);
+  return { title, type: "linear", range: [low - margin, high + margin] };
 }
 
-function styleAxis(axis, grid, { title, ticks, names }) {
-  const format = (value) =>
-    names ? (names[value] ?? "") : ticks?.[0] < 1e-4 && value !== 1 ? power(value) : number(value);
+// Returns labels with as many digits as the distance of the ticks needs. Bokeh's own would read 2.000e+5 for 200k.
+function tickLabels(values, isLog) {
+  const gaps = values.slice(1).map((value, k) => value - values[k]);
+  const tolerance = (k) => 1e-3 * (gaps[k] ?? gaps.at(-1) ?? Math.abs(values[k]));
+  // A linear axis computes its 0 with a rounding error.
+  const ticks = values.map((value, k) => (!isLog && Math.abs(value) < tolerance(k) ? 0 : value));
+  const isExact = (digits) => ticks.every((tick, k) => Math.abs(tick.toPrecision(digits) - tick) <= tolerance(k));
+  let digits = 3;
+  while (digits < 16 && !isExact(digits)) digits++;
+  const hasTinyTick = ticks.some((tick) => tick && Math.abs(tick) < 1e-3);
+  return ticks.map((tick) => (hasTinyTick && tick && tick !== 1 ? power : number)(tick, digits));
+}
+
+// Bokeh spaces ticks evenly if a logarithmic axis has under two decades, which leaves its lower half without labels.
+function logTicker() {
+  const ticker = new Bokeh.LogTicker({ desired_num_ticks: 7 });
+  const usual = ticker.get_ticks_no_defaults.bind(ticker);
+  ticker.get_ticks_no_defaults = (low, high, ...rest) => {
+    if (!(high > 8 * low && high < 300 * low)) return usual(low, high, ...rest);
+    const first = Math.floor(Math.log10(low));
+    const ticks = [0, 1, 2, 3].flatMap((k) => [1, 2, 5].map((digit) => Number(`${digit}e${first + k}`)));
+    return { major: ticks.filter((tick) => tick >= low && tick <= high), minor: [] };
+  };
+  return ticker;
+}
+
+function styleAxis(axis, grid, { title, type, names }, zoom) {
+  const doFormat = (values) => (names ? values.map((value) => names[value] ?? "") : tickLabels(values, type === "log"));
   Object.assign(axis, {
     axis_label: new Bokeh.PlainText({ text: title }),
     axis_label_text_font: FONT,
-    axis_label_text_font_size: "13px",
+    axis_label_text_font_size: `${13 * zoom}px`,
     axis_label_text_font_style: "normal",
     axis_label_text_color: "#364152",
     major_label_text_font: FONT,
-    major_label_text_font_size: "12px",
+    major_label_text_font_size: `${12 * zoom}px`,
     major_label_text_color: "#5a6678",
     axis_line_color: "#cdd4de",
     major_tick_line_color: "#cdd4de",
     minor_tick_line_color: null,
     major_tick_in: 0,
-    formatter: Object.assign(new Bokeh.BasicTickFormatter(), { doFormat: (values) => values.map(format) }),
+    formatter: Object.assign(new Bokeh.BasicTickFormatter(), { doFormat }),
   });
-  if (ticks) axis.ticker = grid.ticker = new Bokeh.FixedTicker({ ticks });
+  if (names) axis.ticker = grid.ticker = new Bokeh.FixedTicker({ ticks: [...names.keys()] });
+  if (type === "log") axis.ticker = grid.ticker = logTicker();
   if (names?.some((name) => name.length > 3) && names.length > 6) axis.major_label_orientation = 0.7;
   grid.grid_line_color = "#eef1f5";
 }
 
-// Draws layers of the form [glyph, rows, properties]. If the axes are the same, only the rows are replaced, so that the
-// figure keeps its zoom.
-function plot(id, x, y, layers) {
+function columnsOf(rows, zoom = 1) {
   const names = ["x", "y", "colour", "fill", "dash", "marker", "size", "width", "tip", "text"];
-  const columns = (rows) => Object.fromEntries(names.map((name) => [name, rows.map((row) => row[name] ?? 0)]));
-  const key = JSON.stringify([x, y]);
-  const before = state.figures[id];
-  if (before?.key === key) {
-    for (const [k, [, rows]] of layers.entries()) before.sources[k].data = columns(rows);
-    return;
-  }
+  const cell = (row, name) => (["size", "width"].includes(name) ? zoom * (row[name] ?? 0) : (row[name] ?? 0));
+  return Object.fromEntries(names.map((name) => [name, rows.map((row) => cell(row, name))]));
+}
+
+// Returns a figure with layers of the form [glyph, rows, properties], and their renderers.
+function figureOf(x, y, layers, options, zoom = 1) {
   const figure = Bokeh.Plotting.figure({
-    sizing_mode: "stretch_both",
-    tools: "box_zoom,reset,save",
-    toolbar_location: "above",
-    toolbar_inner: true,
+    toolbar_location: null,
     outline_line_color: null,
-    min_border_right: 14,
+    min_border_right: 20 * zoom,
+    min_border_top: 8 * zoom,
     x_axis_type: x.type,
     y_axis_type: y.type,
     x_range: x.range,
     y_range: y.range,
+    ...options,
   });
-  Object.assign(figure.toolbar, { logo: null, autohide: true });
-  styleAxis(figure.below[0], figure.center[0], x);
-  styleAxis(figure.left[0], figure.center[1], y);
-  const sources = layers.map(([, rows]) => new Bokeh.ColumnDataSource({ data: columns(rows) }));
-  const renderers = layers.map(([glyph, , properties], k) => {
+  styleAxis(figure.below[0], figure.center[0], x, zoom);
+  styleAxis(figure.left[0], figure.center[1], y, zoom);
+  const renderers = layers.map(([glyph, rows, properties]) => {
     const [xs, ys] = ["scatter", "text"].includes(glyph) ? ["x", "y"] : ["xs", "ys"];
-    return figure[glyph]({ [xs]: { field: "x" }, [ys]: { field: "y" }, ...properties, source: sources[k] });
+    const source = new Bokeh.ColumnDataSource({ data: columnsOf(rows, zoom) });
+    const type = glyph === "text" && { text_font_size: `${11 * zoom}px` };
+    return figure[glyph]({ [xs]: { field: "x" }, [ys]: { field: "y" }, ...properties, ...type, source });
   });
+  return [figure, renderers];
+}
+
+// Draws a chart. If the axes are the same, only the rows are replaced, so that the figure keeps its zoom. `keys` are
+// the entries of the legend of a saved figure.
+function plot(id, x, y, layers, keys) {
+  const key = JSON.stringify([x, y]);
+  const before = state.figures[id];
+  if (before?.key === key) {
+    for (const [k, [, rows]] of layers.entries()) before.sources[k].data = columnsOf(rows);
+    Object.assign(before, { layers, keys });
+    return;
+  }
+  // A finger must scroll the page.
+  const tools = matchMedia("(pointer: coarse)").matches ? [] : [new Bokeh.BoxZoomTool()];
+  const [figure, renderers] = figureOf(x, y, layers, { sizing_mode: "stretch_both", tools });
   figure.add_tools(new Bokeh.HoverTool({ tooltips: "@tip", renderers: renderers.slice(-1) }));
+  const chart = { key, figure, x, y, layers, keys, sources: renderers.map((renderer) => renderer.data_source) };
   // A figure is only replaced when it is complete. Otherwise, quick changes would leave two of them.
-  const shown = (before?.shown ?? Promise.resolve()).then((old) => {
+  chart.shown = (before?.shown ?? Promise.resolve()).then(async (old) => {
     old?.remove();
     $(id).replaceChildren();
-    return Bokeh.Plotting.show(figure, $(id));
+    chart.view = await Bokeh.Plotting.show(figure, $(id));
+    return chart.view;
   });
-  state.figures[id] = { key, sources, shown };
+  state.figures[id] = chart;
+}
+
+function download(ending, href) {
+  make("a", { download: `${data.name}${ending}`, href }).click();
+}
+
+// Saves a chart with its present zoom and a legend, in the size of a slide.
+async function saveFigure(id) {
+  const { figure: shown, x, y, layers, keys } = state.figures[id];
+  const { width, height, zoom } = SLIDE;
+  const visible = (axis, { start, end }) => ({ ...axis, range: [start, end] });
+  const axes = [visible(x, shown.x_range), visible(y, shown.y_range)];
+  const [figure] = figureOf(...axes, layers, { width, height, tools: [], min_border: 16 * zoom }, zoom);
+  const items = keys.map(({ name, colour, dash, marker, width }) => {
+    const nowhere = { x: [Number.NaN], y: [Number.NaN], line_color: colour };
+    const mark = figure.scatter({ ...nowhere, marker, fill_color: colour });
+    const line = dash ? [figure.line({ ...nowhere, line_dash: dash, line_width: zoom * width })] : [];
+    return new Bokeh.LegendItem({ label: { value: name }, renderers: [...line, mark] });
+  });
+  const row = Math.min(16 * zoom, Math.floor((0.8 * height) / items.length));
+  const sizes = { label_text_font_size: `${0.75 * row}px`, glyph_width: 2 * row, glyph_height: row, label_height: row };
+  figure.add_layout(new Bokeh.Legend({ items, label_text_font: FONT, border_line_color: null, ...sizes }), "right");
+  const stage = make("div", { style: "position: fixed; left: 100vw; top: 0" });
+  document.body.append(stage);
+  const view = await Bokeh.Plotting.show(figure, stage);
+  if (!view.is_idle) await new Promise((resolve) => view.finished.connect(resolve));
+  download(`-${id}.png`, view.export("png").canvas.toDataURL());
+  view.remove();
+  stage.remove();
 }
 
 const field = (name) => ({ field: name });
@@ -234,8 +302,9 @@ function drawCurves() {
     level.push({ x: [data.budget.amount, data.budget.amount], y: y.range, text: "budget" });
   }
   const levelLabels = level.map((line) => ({ x: line.x[1], y: line.y[0], text: line.text }));
+  $("left-out-values").hidden = !(y.type === "log" && values.some((value) => value < 0));
   $("curves").ariaLabel = `${label(metric)} against ${label(cost)}. The table next to it has the final values.`;
-  plot("curves", x, y, [
+  const layers = [
     ["multi_line", others, { line_color: GREY, line_alpha: 0.45 }],
     ["multi_line", level, { line_color: "#8b95a4", line_dash: "12 3 2 3 2 3" }],
     ["text", levelLabels, { ...LEVEL_LABEL, text: field("text") }],
@@ -248,7 +317,29 @@ function drawCurves() {
     ],
     ["scatter", crosses, { ...POINTS, line_width: 2.5 }],
     ["scatter", points, POINTS],
+  ];
+  const keys = new Map([...lines.reverse(), ...broken].map((line) => [line.name, line]));
+  plot("curves", x, y, layers, [...keys.values()]);
+}
+
+// Returns the nodes of a text in which no line breaks inside a word, as at the sign in 1e-6.
+const unbroken = (text) =>
+  text.split(/( )/).map((word) => (word.trim() ? make("span", { className: "word" }, word) : word));
+
+// Saves the table with all digits. An apostrophe keeps a spreadsheet from reading a text as a formula.
+function saveTable([, ...columns], variants) {
+  const quoted = (text) => `"${text.replace(/^[=+\-@\t\r]/, "'$&").replaceAll('"', '""')}"`;
+  const heads = columns.flatMap(({ title }) => [title, `${title}, lower quartile`, `${title}, upper quartile`]);
+  const rows = variants.map((variant) => [
+    variant.name,
+    ...columns.flatMap(({ of }) => {
+      const [median, text, , lower, upper] = of(variant) ?? [];
+      return [median ?? text, lower, upper];
+    }),
   ]);
+  const line = (cells) => `${cells.map((cell) => (typeof cell === "string" ? quoted(cell) : cell)).join(",")}\r\n`;
+  const text = [["variant", ...heads], ...rows].map(line).join("");
+  download(".csv", `data:text/csv;charset=utf-8,${encodeURIComponent(`\ufeff${text}`)}`);
 }
 
 function drawTable() {
@@ -261,7 +352,7 @@ function drawTable() {
     ["epsilon", "ε"],
   ].filter(([name]) => name !== metric && data.columns[name]);
   const toLevel = {
-    title: `${label(cost)} to ${number(level).replace("-", "-\u2060")}`,
+    title: `${label(cost)} to ${number(level)}`,
     sign: 1,
     of: (one) => one.toLevel[cost],
   };
@@ -284,21 +375,25 @@ function drawTable() {
     const onclick = () => {
       state.sorting = { place, turn: isSorted ? -sorting.turn : 1 };
       drawTable();
+      $("ranking").querySelectorAll("button")[place].focus();
     };
-    const button = make("button", { type: "button", onclick }, title, isSorted ? `\u00a0${sign > 0 ? "↑" : "↓"}` : "");
+    const button = make("button", { type: "button", onclick }, ...unbroken(title));
     const ariaSort = isSorted ? (sign > 0 ? "ascending" : "descending") : null;
     return make("th", { scope: "col", className: place ? "number" : "", ariaSort }, button);
   });
-  const rows = [...variants].sort(compare).map((variant) => {
+  const sorted = [...variants].sort(compare);
+  $("csv").onclick = () => saveTable(columns, sorted);
+  const rows = sorted.map((variant) => {
     const onchange = (event) => {
-      state.ticked.set(variant.name, event.target.checked);
+      state.ticked.set(variant.name.replace(/†$/, ""), event.target.checked);
       drawFigures();
     };
     const box = make("input", { type: "checkbox", checked: isTicked(variant), onchange });
     box.style.accentColor = colourOf(variant);
     const cells = columns.slice(1).map(({ of }) => {
       const [, median, quartiles] = of(variant) ?? [null, "–", ""];
-      return make("td", { className: "number" }, median, make("small", {}, quartiles.replaceAll("-", "-\u2060")));
+      const below = quartiles ? [" ", make("small", {}, ...unbroken(quartiles))] : [];
+      return make("td", { className: "number" }, ...unbroken(median), ...below);
     });
     const label = variant.sameAs ? `${variant.name} (same as ${variant.sameAs})` : variant.name;
     const head = make("th", { scope: "row" }, make("label", {}, box, label));
@@ -312,6 +407,9 @@ function drawTable() {
     Object.assign(row.style, { position: "sticky", bottom: `${below}px` });
     below += row.offsetHeight;
   }
+  const frame = $("ranking").parentElement;
+  $("more").hidden = frame.scrollHeight <= frame.clientHeight;
+  $("more").textContent = `Scroll the table to see all ${variants.length} variants.`;
 }
 
 function heat(share) {
@@ -423,6 +521,7 @@ function paint(graph, frame, colour, most, isEven) {
     width / 2 + zoom * (xs[node] - (left + right) / 2),
     height / 2 - zoom * (ys[node] - (bottom + top) / 2),
   ];
+  const nameOf = (node) => graph.names[node] ?? node;
   pen.lineCap = "round";
   frame.bytes.forEach((bytes, e) => {
     const share = most > 0 ? bytes / most : 0;
@@ -444,8 +543,8 @@ function paint(graph, frame, colour, most, isEven) {
   Object.assign(pen, { textAlign: "center", textBaseline: "middle", font: `12px ${FONT}` });
   if (n <= 24) {
     pen.fillStyle = "#16202c";
-    for (const [node, name] of graph.names.entries()) {
-      pen.fillText(name, Math.min(Math.max(at(node)[0], 30), width - 30), at(node)[1] - radius - 6);
+    for (const node of xs.keys()) {
+      pen.fillText(nameOf(node), Math.min(Math.max(at(node)[0], 30), width - 30), at(node)[1] - radius - 6);
     }
   }
   for (const node of graph.byzantine) {
@@ -456,8 +555,17 @@ function paint(graph, frame, colour, most, isEven) {
   }
   canvas.onmousemove = ({ offsetX, offsetY }) => {
     const node = xs.findIndex((_, k) => Math.hypot(at(k)[0] - offsetX, at(k)[1] - offsetY) <= radius + 2);
-    canvas.title = node < 0 ? "" : `node ${graph.names[node] ?? node}: ${errorText(10 ** frame.errors[node])}`;
+    const ends = (e) => [edges[2 * e], edges[2 * e + 1]];
+    const edge = frame.bytes.findIndex((_, e) => distanceToLine([offsetX, offsetY], ...ends(e).map(at)) <= 4);
+    canvas.title = edge < 0 ? "" : `edge ${ends(edge).map(nameOf).join(" – ")}: ${number(frame.bytes[edge])} bytes`;
+    if (node >= 0) canvas.title = `node ${nameOf(node)}: ${errorText(10 ** frame.errors[node])}`;
   };
+}
+
+function distanceToLine([x, y], [x0, y0], [x1, y1]) {
+  const [dx, dy] = [x1 - x0, y1 - y0];
+  const share = Math.min(Math.max(((x - x0) * dx + (y - y0) * dy) / (dx * dx + dy * dy), 0), 1);
+  return Math.hypot(x0 + share * dx - x, y0 + share * dy - y);
 }
 
 function togglePlay() {
@@ -500,12 +608,20 @@ function drawClients() {
     })),
   );
   const x = { title: "client, the worst first", type: "linear", range: [-0.7, names.length - 0.3] };
-  if (names.length <= 40) Object.assign(x, { ticks: [...order.keys()], names: order.map((client) => names[client]) });
-  plot("client-chart", x, axisOf(metrics[metric].label, values.flat(), false), [["scatter", points, POINTS]]);
+  if (names.length <= 40) x.names = order.map((client) => names[client]);
+  plot(
+    "client-chart",
+    x,
+    axisOf(metrics[metric].label, values.flat(), false),
+    [["scatter", points, POINTS]],
+    variants.map(keyOfPoints),
+  );
   const some = names.length < count ? ` The figure shows ${names.length} of ${count} clients.` : "";
   const seed = [...new Set(variants.map((variant) => variant.clients.seed))].join(" or ");
   $("client-note").replaceChildren(...legend(variants), `Seed ${seed}, in the order of ${first.name}.${some}`);
 }
+
+const keyOfPoints = (item) => ({ ...lookOf(item), name: item.name, dash: null });
 
 function legend(items) {
   return items.map((item) => {
@@ -518,14 +634,21 @@ function legend(items) {
 function drawTuning() {
   $("tuning").hidden = !data.tuning;
   if (!data.tuning) return;
-  const { higher, isSearch } = data.tuning;
+  const { isSearch } = data.tuning;
   const isHidden = (cell) => {
     const variant = view()?.variants.find((one) => one.method === cell.method);
     return Boolean(variant) && !isTicked(variant);
   };
-  const cells = data.tuning.cells.filter(
+  const visible = data.tuning.cells.filter(
     (cell) => (!cell.view || !view()?.title || cell.view === view().title) && !isHidden(cell),
   );
+  const isMissed = visible.every((cell) => cell.value === null) && visible.some((cell) => cell.ifMissed !== null);
+  const cells = isMissed ? visible.map((cell) => ({ ...cell, value: cell.ifMissed })) : visible;
+  const { label, higher } = isMissed ? data.tuning.ifMissed : data.tuning.value;
+  const unticked = new Set(data.tuning.cells.filter(isHidden).map((cell) => cell.variant));
+  for (const head of $("choices").querySelectorAll("tbody th")) {
+    head.parentElement.hidden = unticked.has(head.textContent.replace(/†?(, seed \d+)?$/, ""));
+  }
   const keys = [...new Set([...cells, ...data.tuning.cells].flatMap((cell) => Object.keys(cell.values)))];
   // The chart opens on the first key, which should have several values.
   const isFixed = (key) => new Set(cells.filter((cell) => key in cell.values).map((cell) => cell.values[key])).size < 2;
@@ -536,7 +659,7 @@ function drawTuning() {
   const places = shown.map(placeOf);
   const names = places.some((place) => typeof place !== "number") ? [...new Set(places.map(String))] : null;
   const x = names
-    ? { title: key, type: "linear", range: [-0.6, names.length - 0.4], ticks: [...names.keys()], names }
+    ? { title: key, type: "linear", range: [-0.6, names.length - 0.4], names }
     : axisOf(key, places, key !== "trial" && extent(places)[0] > 0 && extent(places)[1] > 20 * extent(places)[0]);
   // Cells that are far worse than most would hide the differences between the good ones. They are drawn at the border.
   const values = shown
@@ -545,7 +668,7 @@ function drawTuning() {
     .sort((a, b) => a - b);
   const top = !higher && values[0] > 0 ? 100 * values[values.length >> 1] : null;
   const y = axisOf(
-    data.tuning.label,
+    label,
     values.filter((value) => !top || value <= top),
     !higher && values[0] > 0,
   );
@@ -568,25 +691,29 @@ function drawTuning() {
     y.type === "log"
       ? [low / (high / low) ** 0.05, high * (high / low) ** 0.05]
       : [1.05 * low - 0.05 * high, 1.05 * high - 0.05 * low];
-  const rings = points.filter((_, k) => shown[k].selected);
-  const variants = new Map(shown.map((cell) => [cell.variant, { name: cell.variant, look: cell.look }]));
+  const rings = points.filter((_, k) => shown[k].selected).map((point) => ({ ...point, size: 21 }));
+  const methods = [...new Map(shown.map(({ method, look }) => [method, { name: method, look }])).values()];
   // If nothing else varies, a line joins the cells of a variant.
-  const lines = (keys.length > 1 || names || key === "trial" ? [] : [...variants.values()]).map((variant) => {
-    const isOwn = (point, k) => shown[k].variant === variant.name && !shown[k].pruned && point.marker !== "x";
+  const joined = keys.length > 1 || names || key === "trial" ? [] : new Set(shown.map((cell) => cell.variant));
+  const lines = [...joined].map((variant) => {
+    const isOwn = (point, k) => shown[k].variant === variant && !shown[k].pruned && point.marker !== "x";
     const own = points.filter(isOwn).sort((a, b) => a.x - b.x);
-    return { ...lookOf(variant), x: own.map((point) => point.x), y: own.map((point) => point.y) };
+    const colour = new Set(own.map((point) => point.colour)).size === 1 ? own[0].colour : GREY;
+    return { colour, x: own.map((point) => point.x), y: own.map((point) => point.y) };
   });
-  plot("tuning-chart", x, y, [
+  const layers = [
     ["multi_line", lines, { line_color: field("colour"), line_alpha: 0.45, line_width: 1.5 }],
-    ["scatter", rings, { size: 21, fill_color: null, line_color: field("colour"), line_width: 2 }],
+    ["scatter", rings, { size: field("size"), fill_color: null, line_color: field("colour"), line_width: 2 }],
     ["scatter", points, { ...POINTS, fill_alpha: 0.8, line_width: 1.3 }],
-  ]);
+  ];
+  plot("tuning-chart", x, y, layers, methods.map(keyOfPoints));
   const notes = [
+    isMissed && "No cell has reached the target, so these values decided.",
     rings.length && "A ring marks the selected cell.",
     shown.some((cell) => cell.pruned) && "Hollow cells were pruned, and show their value then.",
     points.some((point) => point.marker === "x") && "A cross has no value, was ended early, or is off the scale.",
   ];
-  $("tuning-note").replaceChildren(...legend([...variants.values()]), notes.filter(Boolean).join(" "));
+  $("tuning-note").replaceChildren(...legend(methods), notes.filter(Boolean).join(" "));
 }
 
 function drawFigures() {
@@ -645,11 +772,20 @@ for (const select of document.querySelectorAll("select")) {
     draw();
   };
 }
+for (const button of document.querySelectorAll("[data-save]")) button.onclick = () => saveFigure(button.dataset.save);
+for (const button of document.querySelectorAll("[data-reset]")) {
+  button.onclick = () => state.figures[button.dataset.reset].figure.reset.emit();
+}
 $("slider").oninput = drawGraphs;
 $("play").onclick = togglePlay;
 addEventListener("resize", drawGraphs);
 addEventListener("beforeprint", () => {
   for (const details of document.querySelectorAll("#details > details")) details.open = true;
+  // Bokeh would only adapt its charts to the paper after the print, so it gets copies of them.
+  for (const [id, { view }] of Object.entries(state.figures)) {
+    $(id).querySelector(":scope > canvas")?.remove();
+    if (view) $(id).append(Object.assign(view.export("png").canvas, { style: "" }));
+  }
 });
 draw();
 if (document.body.dataset.live === "server") setTimeout(follow, 2000);

@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from fedsim.errors import shell_word
+from fedsim.results.comparison.section import one_line
 from fedsim.results.folder import SCENARIO, RunFolder
 from fedsim.results.inputs import of_kind
+from fedsim.results.ownership import object_sections_by_variant
 from fedsim.results.result import Result
 
 if TYPE_CHECKING:
@@ -19,6 +21,9 @@ if TYPE_CHECKING:
 
 MAX_LISTED_COMMANDS = 12  # runs up to which every command is printed; for more runs, a shell loop is printed
 MAX_SHOWN_SCENARIOS = 24  # scenarios that are printed in full
+ON_OBJECTS = (
+    "These runs have Python objects, which their folders do not contain. To repeat them, run their script again."
+)
 
 
 @dataclass(frozen=True)
@@ -26,11 +31,13 @@ class Instructions:
     """Instructions to reproduce a result.
 
     Attributes:
+        place: the folder in which the commands run.
         commands: pairs of a description and the command lines.
         notes: conditions and limits of reproducing the result.
         files: names and contents of the scenarios, so that no other file is needed.
     """
 
+    place: str = ""
     commands: list[tuple[str, list[str]]] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     files: list[tuple[str, str]] = field(default_factory=list)
@@ -39,21 +46,33 @@ class Instructions:
 def instructions(result: Result | StudyResult) -> Instructions:
     """Return the commands, notes and scenario files with which a reader can reproduce a run or a study."""
     runs = result.runs
-    commands = [] if isinstance(result, Result) else _study_commands(result)
+    scenarios = _scenarios_of_runs(result)
+    if any(object_sections_by_variant(result if runs else result.tuning or result).values()):
+        return Instructions(notes=[ON_OBJECTS, *_notes(runs)], files=scenarios)
+
+    root = Path(result.folder.resolve().name)
+    commands = []
+    if not isinstance(result, Result):
+        line = f"fedsim run {shell_word(root)} --folder {shell_word(f'{root}-again')}"
+        commands.append(("The whole study, tuning included" if result.tuning else "The whole study", [line]))
     real_time_runs = [run for run in runs if _is_live(run)]
     simulated_runs = [run for run in runs if run not in real_time_runs]
     if simulated_runs:
-        in_one_process = _commands_for_runs(result, simulated_runs, "fedsim run")
+        in_one_process = _commands_for_runs(result, simulated_runs, "fedsim run", f"{root}-alone")
         commands.append(("Each run separately, in one process", in_one_process))
-    if simulated_runs and sys.platform != "win32":
-        with_mpi = _commands_for_runs(result, simulated_runs, "mpirun -n 4 fedsim run")
-        commands.append(("With four MPI processes, which gives the same digests", with_mpi))
+    has_two_nodes = all(run.facts.get("topology", {}).get("n", 2) > 1 for run in simulated_runs)
+    if simulated_runs and has_two_nodes and sys.platform != "win32":
+        with_mpi = _commands_for_runs(result, simulated_runs, "mpirun -n 2 fedsim run", f"{root}-mpi")
+        commands.append(("With two MPI processes", with_mpi))
     if real_time_runs:
-        replays = [f"fedsim replay {shell_word(run.folder)}" for run in real_time_runs]
+        replays = [
+            f"fedsim replay {shell_word(root / run.folder.relative_to(result.folder))}" for run in real_time_runs
+        ]
         commands.append(
             ("Live runs depend on real time. Their recorded traces reproduce the results bit for bit", replays)
         )
-    return Instructions(commands, _notes(runs), files=[*_study_scenario_files(result), *_scenarios_of_runs(result)])
+    place = str(result.folder.resolve().parent)
+    return Instructions(place, commands, _notes(runs), [*_study_scenario_files(result), *scenarios])
 
 
 def _is_live(run: Result) -> bool:
@@ -71,19 +90,6 @@ def _scenarios_of_runs(result: Result | StudyResult) -> list[tuple[str, str]]:
     return [(str(run.folder.relative_to(result.folder) / SCENARIO), run.scenario) for run in saved]
 
 
-def _study_commands(study: StudyResult) -> list[tuple[str, list[str]]]:
-    """Return the command that repeats a whole study, if `study.json` contains its scenario."""
-    source = study.facts.get("source")  # the scenario and the options with which the study was started
-    if not source:
-        return []
-    subcommand = "sweep" if "sweep" in study.facts else "run"
-    overrides = [f"{key}={_override_text(value)}" for key, value in source["overrides"].items()]
-    options = ["--short"] if source["short"] else []
-    words = ["fedsim", subcommand, "study.yaml", *overrides, *options, "--folder", "again"]
-    line = " ".join(map(shell_word, words))
-    return [("The whole study, tuning included (study.yaml is printed below)", [line])]
-
-
 def _override_text(value: Any) -> str:
     """Return a value as it is written after `KEY=` on the command line: as one line of YAML."""
     if isinstance(value, str):
@@ -93,41 +99,31 @@ def _override_text(value: Any) -> str:
 
 
 def _study_scenario_files(result: Result | StudyResult) -> list[tuple[str, str]]:
-    """Return the files (name, text) that repeat a whole study: its scenario, or none if it was not stored."""
-    if isinstance(result, Result):
+    """Return the name and the text of a sweep's scenario, for readers who only have the page."""
+    source = result.facts.get("source")
+    if not source:
         return []
-    scenario = _stored_scenario(result)
-    if not scenario:
-        return []
-    return [("study.yaml", yaml.safe_dump(scenario, sort_keys=False, allow_unicode=True))]
+    overrides = [f"{key}={_override_text(value)}" for key, value in source["overrides"].items()]
+    words = ["fedsim", "sweep", "study.yaml", *overrides, *["--short"] * source["short"]]
+    comment = f"# Without the results, save this file, and run: {one_line(' '.join(map(shell_word, words)))}"
+    return [("study.yaml", f"{comment}\n{yaml.safe_dump(source['source'], sort_keys=False, allow_unicode=True)}")]
 
 
-def _stored_scenario(study: StudyResult) -> Any:
-    """Return the scenario from which a study was started, or None.
-
-    In `study.json`, the entry "source" has the form `{"source": scenario, "overrides": ...}`.
-    """
-    scenario_and_overrides = study.facts.get("source") or {}
-    return scenario_and_overrides.get("source")
-
-
-def _commands_for_runs(result: Result | StudyResult, runs: list[Result], command: str) -> list[str]:
-    """Return shell lines that repeat the runs: one for each run, or one loop if there are many.
-
-    Each repetition writes to `again/NAME`, where NAME is the name of the original run's folder.
-    """
+def _commands_for_runs(result: Result | StudyResult, runs: list[Result], command: str, target: str) -> list[str]:
+    """Return shell lines that repeat the runs in the folder `target`: one for each run, or one loop for many."""
+    root = Path(result.folder.resolve().name)
     are_all_runs = len(runs) == len(result.runs)  # The loop cannot leave out a folder, such as that of a live run.
-    sources = [run.folder if RunFolder(run.folder).is_in_table else run.folder / SCENARIO for run in runs]
+    is_in_table = [RunFolder(run.folder).is_in_table for run in runs]
     prefers_loop = len(runs) > MAX_LISTED_COMMANDS and sys.platform != "win32"  # cmd cannot run this loop.
-    if prefers_loop and are_all_runs and all(source.name == SCENARIO for source in sources):
-        root = shell_word(result.folder)
-        run_folder_name = '$(basename "$(dirname "$s")")'  # The shell variable s is the path of a run's scenario.
-        loop = f'for s in {root}/*/{SCENARIO}; do {command} "$s" --folder "again/{run_folder_name}"; done'
-        return [loop]
-    return [
-        f"{command} {shell_word(source)} --folder {shell_word(Path('again') / run.folder.name)}"
-        for run, source in zip(runs, sources, strict=True)
-    ]
+    if prefers_loop and are_all_runs and not any(is_in_table):
+        folder = f'{shell_word(target)}/"$(basename "$(dirname "$s")")"'
+        return [f'for s in {shell_word(root)}/*/{SCENARIO}; do {command} "$s" --folder {folder}; done']
+    lines = []
+    for run, is_row in zip(runs, is_in_table, strict=True):
+        name = run.folder.relative_to(result.folder)
+        source = root / name if is_row else root / name / SCENARIO
+        lines.append(f"{command} {shell_word(source)} --folder {shell_word(target / name)}")
+    return lines
 
 
 def _notes(runs: list[Result]) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from fedsim.columns import column_of
@@ -58,7 +59,7 @@ def choices(study: StudyResult) -> tuple[Table | None, list[str]]:
     columns = ["variant", "cell", "value on tuning seeds", "cells", "failed runs", "at the edge"]
     stored = study.facts.get("baselines", {}).get("stored", ())
     rows = [_choice_row(choice, select["metric"], choice["variant"] in stored) for choice in all_choices(select)]
-    return Table("Selected cells", columns, rows), lines
+    return Table("Selected cells", columns, rows, text_columns=("cell", "at the edge")), lines
 
 
 def all_choices(select: dict[str, Any]) -> list[dict[str, Any]]:
@@ -72,6 +73,8 @@ def _criterion_line(select: dict[str, Any]) -> str:
     question = Question.stored(select)
     criterion = f"the {'highest' if question.sign < 0 else 'lowest'} {label_of(question)}"
     line = f"For each variant, the cell with {criterion} (median over seeds) was selected."
+    if question.compares_costs and any(choice.get("judged") == question.metric for choice in all_choices(select)):
+        line += f" If no cell reached the target, the {label_of(replace(question, target=None))} decided."
     further = sorted({seed for choice in select["choices"] for seed in choice.get("confirmed_on", ())})
     if further:
         seeds += f", {', '.join(map(str, further))}"

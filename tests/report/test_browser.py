@@ -7,12 +7,17 @@ import shutil
 from contextlib import closing, contextmanager
 from urllib.parse import urlsplit
 
+import numpy as np
+import pandas as pd
 import pytest
+from matplotlib.colors import to_rgb
+from matplotlib.image import imread
 from support import written_results
 
 import fedsim
 from fedsim.report.page import html, page_of, write
 from fedsim.report.watch import Watch
+from fedsim.results.folder import write_facts
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 QUIET = "background-networking", "component-update", "sync", "quic", "gpu"
@@ -37,6 +42,7 @@ CLIENTS = RING | {
     "sweep": {"algorithm.optimiser.step": [1e-6, 1e-5, 1e60], "algorithm.optimiser.kind": ["sgd", "adam"]},
     "select": {"metric": "loss", "seeds": 1},
 }
+GRID = {"algorithm.eta": [0.01, 0.02, 0.04]}
 DRAWN = "Object.fromEntries(Object.entries(state.figures).map(([id, one]) => [id, one.sources.at(-1).data]))"
 
 
@@ -53,10 +59,10 @@ def browser():
 
 
 @contextmanager
-def opened(browser, url, width=1280):
+def opened(browser, url, width=1280, **options):
     """Yield a page. At the end, it must not have had an error, a warning, or a request to another place."""
     faults = []
-    with closing(browser.new_page(viewport={"width": width, "height": 800})) as page:
+    with closing(browser.new_page(viewport={"width": width, "height": 800}, **options)) as page:
         page.on("pageerror", lambda error: faults.append(str(error)))
         page.on("console", lambda message: message.type in ("error", "warning") and faults.append(message.text))
         page.on("request", lambda request: request.url.startswith((url, "data:")) or faults.append(request.url))
@@ -150,6 +156,140 @@ def test_clients_and_tuning_fit_a_phone(browser, study, tmp_path):
                 assert drawn["client-chart"]["y"] == sorted(tuned.runs[0].clients["own_test_loss"], reverse=True)
                 assert drawn["tuning-chart"]["x"] == [0, 1] * 3
                 assert drawn["tuning-chart"]["marker"][4] == "x"
+
+
+TICKS = """(id) => {
+    const { figure } = state.figures[id];
+    return [[figure.below[0], figure.x_range], [figure.left[0], figure.y_range]].map(([axis, { start, end }]) => {
+        const ticks = axis.ticker.get_ticks_no_defaults(start, end, 0, axis.ticker.desired_num_ticks).major;
+        const visible = ticks.filter((tick) => tick >= start && tick <= end);
+        return { start, end, ticks: visible, labels: axis.formatter.doFormat(visible) };
+    });
+}"""
+
+
+def value_of(label):
+    return float(label[:-1]) * 1000 ** ("kMGT".index(label[-1]) + 1) if label[-1] in "kMGT" else float(label)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scale", ["none", "xy"])
+def test_every_zoom_has_true_and_distinct_ticks(browser, study, scale):
+    """The chosen scale holds for any range, a drag from the chart's top zooms, and a button undoes it."""
+    with opened(browser, write(study).resolve().as_uri()) as page:
+        page.select_option("#scale", scale)
+        page.wait_for_timeout(500)
+        assert page.evaluate("state.figures.curves.y.type") == ("log" if scale == "xy" else "linear")
+        whole, box = page.evaluate(TICKS, "curves"), page.locator("#curves").bounding_box()
+        page.mouse.move(box["x"] + box["width"] - 40, box["y"] + 14)
+        page.mouse.down()
+        page.mouse.move(box["x"] + 300, box["y"] + 150, steps=5)
+        page.mouse.up()
+        assert page.evaluate(TICKS, "curves")[0]["start"] > whole[0]["start"]
+        page.locator("[data-reset=curves]").press("Enter")
+        assert page.evaluate(TICKS, "curves") == whole
+
+        narrow = [(6e-11, 5e-9), (0.6502, 0.6518), (20e3, 45e3), (1e9 + 1, 1e9 + 9), (3e-20, 3.001e-20), (0.7, 8)]
+        for limits in [*narrow, (1e-30, 10), (2, 900)]:
+            page.evaluate("([start, end]) => state.figures.curves.figure.y_range.setv({ start, end })", limits)
+            axis = page.evaluate(TICKS, "curves")[1]
+            assert len(set(axis["labels"])) == len(axis["labels"]) >= 2, axis
+            tolerance = {"rel": 1e-12, "abs": 1e-6 * (limits[1] - limits[0]) * (scale == "none")}
+            assert [*map(value_of, axis["labels"])] == pytest.approx(axis["ticks"], **tolerance)
+
+
+@pytest.mark.slow
+def test_the_figure_and_the_table_are_saved_copied_and_printed(browser, tmp_path):
+    """The figure has the size of a slide, the CSV file has all digits, and a name is no formula."""
+    runs = [(name, seed, [9, end + seed / 7]) for name, end in (("=1+1", 1e-5), ('b, "c"', 3)) for seed in range(3)]
+    runs += [(f"rival {k}", seed, [9, 4 + k]) for k in range(10) for seed in range(3)]
+    with opened(browser, write(written_results.study(tmp_path, runs)).resolve().as_uri()) as page:
+        files = []
+        for button in "[data-save=curves]", "#csv":
+            with page.expect_download() as download:
+                page.locator(button).press("Enter")
+            files.append(download.value.path())
+        pixels = imread(files[0], format="png")[..., :3]
+        assert pixels.shape == (900, 1600, 3)
+        assert (np.abs(pixels[:, -250:] - to_rgb("#0072B2")).max(axis=2) < 0.02).sum() > 50  # the legend
+        table = pd.read_csv(files[1])
+        assert table["variant"].tolist()[:2] == ["'=1+1", 'b, "c"']
+        assert table.iloc[0, 1] == pytest.approx(1e-5 + 1 / 7, rel=1e-14)
+        lines = page.inner_text("#ranking").splitlines()
+        assert [line.count("\t") for line in lines] == [2] * 13
+        assert "\u2060" not in "".join(lines)
+        assert "all 12 variants" in page.inner_text("#more")
+        page.locator("#ranking button").first.press("Enter")
+        assert page.evaluate("document.activeElement.textContent") == "variant"
+
+        page.evaluate("dispatchEvent(new Event('beforeprint'))")
+        page.emulate_media(media="print")
+        page.set_viewport_size({"width": 690, "height": 1000})
+        chart, last_row = (page.locator(part).last.bounding_box() for part in ("#curves > canvas", "#ranking tr"))
+        frame = page.locator(".ranking").bounding_box()
+        assert chart["x"] + chart["width"] <= 690
+        assert chart["y"] + chart["height"] <= frame["y"]
+        assert last_row["y"] + last_row["height"] <= frame["y"] + frame["height"] + 1
+
+
+@pytest.mark.slow
+def test_marks_and_tuning_charts_belong_to_their_panel(browser, tmp_path):
+    """A dagger is only in the panel whose value is at the edge. If all cells miss the target, their metrics show."""
+    sections = {"report": {"problem.dim": [2, 3]}, "select": {"to": "distance=1e-30", "cost": "round", "seeds": 1}}
+    variants = {name: {"algorithm": {"kind": name}} for name in ("nids", "extra")}
+    result = fedsim.sweep(RING | sections | {"name": "marks", "variants": variants}, sweep=GRID, folder=tmp_path)
+    facts = json.loads((tmp_path / "study.json").read_text())
+    for place, choice in enumerate(facts["select"]["choices"]):
+        choice["edges"] = ["algorithm.eta is the largest"] * (place == 0)
+    write_facts(tmp_path / "study.json", facts)
+    assert [[name.count("†") for name in sorted(view.lines)] for view in fedsim.answer(tmp_path).views] == [
+        [0, 1],
+        [0, 0],
+    ]
+    with opened(browser, write(tmp_path).resolve().as_uri()) as page:
+        assert "No cell has reached the target" in page.inner_text("#tuning-note")
+        trials = [run for run in result.tuning.runs if run.settings["problem"]["dim"] == 2]
+        drawn = page.evaluate(DRAWN)["tuning-chart"]["y"]
+        assert sorted(drawn) == pytest.approx(sorted(run.last("distance") for run in trials))
+        page.locator("#ranking label", has_text="nids†").or_(page.locator("#ranking label", has_text="NIDS†")).click()
+        page.select_option("#view", index=1)
+        assert page.locator("#ranking input:checked").count() == 1
+        assert page.locator("#choices tbody tr:visible").count() == 2
+
+
+@pytest.mark.slow
+def test_a_plain_grid_has_the_colours_of_its_curves_and_the_graph_has_tooltips(browser, tmp_path):
+    """An unticked cell leaves the chart of the grid, too."""
+    result = fedsim.sweep(RING | {"name": "grid"}, sweep=GRID, folder=tmp_path)
+    with opened(browser, write(result).resolve().as_uri()) as page:
+        page.locator("#ranking input").first.uncheck()
+        drawn = page.evaluate(DRAWN)
+        assert sorted(drawn["tuning-chart"]["colour"]) == sorted(set(drawn["curves"]["colour"]))
+        assert len(drawn["tuning-chart"]["colour"]) == 2
+        titles = page.evaluate("""() => {
+            const canvas = document.querySelector("#panels canvas"), titles = new Set();
+            for (let offsetX = 0; offsetX < canvas.clientWidth; offsetX += 3)
+                for (let offsetY = 0; offsetY < canvas.clientHeight; offsetY += 3)
+                    canvas.onmousemove({ offsetX, offsetY }), titles.add(canvas.title);
+            return [...titles];
+        }""")
+        assert "edge 0 – 1: 960 bytes" in titles
+        assert sum(title.startswith("node") for title in titles) == 6
+
+
+@pytest.mark.slow
+def test_a_swipe_over_a_chart_scrolls_a_phone(browser, study):
+    """It does not zoom."""
+    with opened(browser, write(study).resolve().as_uri(), 390, has_touch=True, is_mobile=True) as page:
+        page.wait_for_timeout(500)
+        box = page.locator("#curves").bounding_box()
+        session = page.context.new_cdp_session(page)
+        for kind, up in ("touchStart", 0), *(("touchMove", up) for up in range(20, 140, 20)):
+            point = {"x": 200, "y": min(box["y"] + 200, 780) - up}
+            session.send("Input.dispatchTouchEvent", {"type": kind, "touchPoints": [point]})
+        session.send("Input.dispatchTouchEvent", {"type": "touchEnd", "touchPoints": []})
+        page.wait_for_timeout(300)
+        assert page.evaluate("scrollY") > 50
 
 
 @pytest.mark.slow

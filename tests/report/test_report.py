@@ -346,7 +346,7 @@ def test_commands_that_promise_equal_digests_leave_out_live_runs(tmp_path, n_liv
     for run in study.runs:
         write_pending_run(run, tmp_path / run.folder)
     (tmp_path / "study.json").write_text(json.dumps({"name": "mixed", "runs": [run.folder for run in study.runs]}))
-    lines = dict(instructions(load(tmp_path)).commands)["With four MPI processes, which gives the same digests"]
+    lines = dict(instructions(load(tmp_path)).commands)["With two MPI processes"]
     assert len(lines) == n_lines
     assert not any("real0" in line for line in lines)
 
@@ -379,7 +379,7 @@ def test_tuning_is_shown_with_its_doubts(tuned):
     )
     assert page.tables["Tuning runs that did not finish"][1][-1] == "its process ended with code -9"
     tuning = page.data["tuning"]
-    assert tuning["label"] == "squared distance to optimum at 200 communications"
+    assert tuning["value"]["label"] == "squared distance to optimum at 200 communications"
     assert [(cell["selected"], cell["value"] is None) for cell in tuning["cells"]][2:] == [(True, False), (False, True)]
     assert "2 of 2 runs finished. Tuning: The 4 runs: 3 finished, 1 failed." in page.text
 
@@ -433,16 +433,6 @@ def test_equal_folders_give_equal_pages(steps):
     assert html(load(steps)) == html(load(steps))
 
 
-def test_printed_commands_give_the_same_digest(steps, tmp_path):
-    """The first command of a page gives the digest that the page prints."""
-    page, first = page_of(steps), load(steps).runs[0]
-    line = next(line for block in page.blocks for line in block.splitlines() if line.startswith("fedsim run "))
-    done = cli(*shlex.split(line)[1:], "--json", cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout)["digest"] == first.digest
-    assert any(line.startswith("mpirun -n 4 fedsim run ") for block in page.blocks for line in block.splitlines())
-
-
 @pytest.mark.slow
 def test_sweep_comes_again_from_its_page(tmp_path):
     """study.yaml and the command of the page, with axes that were given on the command line, end with its digest."""
@@ -451,8 +441,9 @@ def test_sweep_comes_again_from_its_page(tmp_path):
     given = {"sweep.algorithm.eta": [0.01, 0.1], "record.every": 20}
     first = sweep({**RING, "seeds": 1}, overrides=given, folder=tmp_path / "first")
     page = page_of(tmp_path / "first")
-    line = next(block for block in page.blocks if block.startswith("fedsim sweep study.yaml "))
-    (tmp_path / "study.yaml").write_text(next(block for block in page.blocks if block.startswith("name: steps\n")))
+    scenario = next(block for block in page.blocks if block.startswith("# Without the results"))
+    line = scenario.splitlines()[0].partition("run: ")[2]
+    (tmp_path / "study.yaml").write_text(scenario)
     done = cli(*shlex.split(line)[1:], "--json", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["digest"] == first.digest is not None

@@ -34,13 +34,16 @@ class _Variant:
     is_tuned_to_edge: bool
 
 
-def grouped(command: str, results: Sequence[Result | StudyResult], by: str | None = None) -> dict[str, RunsByVariant]:
+def grouped(
+    command: str, results: Sequence[Result | StudyResult], by: str | None = None, marks_namesakes: bool = True
+) -> dict[str, RunsByVariant]:
     """Return the runs of each variant, in the scenario's order, for each value of `by`.
 
     Args:
         command: what the errors begin with.
         by: `folder`, or a key or section of the scenario, such as `topology.n` or `topology`, or several with commas
             between them. None: one group, "".
+        marks_namesakes: whether a method with a dagger has it in all groups, as a common legend or row needs.
 
     Returns:
         `{title: {name: runs}}`, with titles such as `n = 8`. A method has the same name in all groups. The name ends
@@ -73,7 +76,7 @@ def grouped(command: str, results: Sequence[Result | StudyResult], by: str | Non
             groups.setdefault(facts["reported_as"]["value"], []).append(replace(variant, name=name))
     else:
         groups = _by_key(command, all_variants, by)
-    return _named(groups, marks_namesakes=True)
+    return _named(groups, marks_namesakes)
 
 
 def ungrouped(command: str, results: Sequence[Result | StudyResult]) -> RunsByVariant:
