@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.results.inputs import OF_OBJECTS, Inputs, differing, is_acceptable, is_probed, kind_of
+from fedsim.results.inputs import OF_OBJECTS, Inputs, differing, is_acceptable, is_probed, kind_of, of_kind
 from fedsim.runtime.build import prepare
 from fedsim.runtime.inputs import built_inputs
 from fedsim.runtime.run_json import topology_facts
@@ -32,7 +32,8 @@ _SIZES = {"topology": ("n", "edges", "nodes"), "problem": ("dim", "model", "part
 def needs_problem(facts: Mapping[str, Any]) -> bool:
     """Return whether a run has started with inputs that only its built problem shows."""
     inputs = facts["inputs"]
-    return "topology" in facts and bool(facts.get("objects") or inputs.get("probe") or "frozen" in inputs)
+    has_parts = inputs.get("probe") or of_kind(inputs, "frozen", "node_file")
+    return "topology" in facts and bool(facts.get("objects") or has_parts)
 
 
 def continued(run: Result, scenario: Scenario, folder: Path, cache: dict[str, Any], accepts_changes: bool) -> Scenario:

@@ -13,8 +13,8 @@ import numpy as np
 
 from fedsim import __version__
 from fedsim.errors import RunError
-from fedsim.files import sha256_of
 from fedsim.parallel.collectives import compute_on_root, connected, set_timeout
+from fedsim.results.inputs import differing, in_words, kind_of
 from fedsim.scenario.fingerprint import content
 
 if TYPE_CHECKING:
@@ -54,7 +54,8 @@ def refuse_disagreement(runs: Sequence[Scenario], transport: Transport) -> None:
     for rank, of_rank in enumerate(descriptions):
         is_same_host = of_rank["host"] == of_root["host"]
         place = f"rank {rank}" if is_same_host else f"rank {rank} ({of_rank['host']})"
-        _check_same_files(of_root["files"], of_rank["files"], place, {*of_root["node_files"], *of_rank["node_files"]})
+        for part in differing(of_root["files"], of_rank["files"]) or of_root["files"].keys() ^ of_rank["files"].keys():
+            _refuse_other_file(part, of_root, of_rank, place)
         for part, _, _ in _differences(of_root["graphs"], of_rank["graphs"]):
             raise RunError(f"ranks disagree: the topology has {part} on {place} than on rank 0. {_LIKELY_CAUSE}")
         _check_same_settings(of_root["same"], of_rank["same"], place)
@@ -75,7 +76,9 @@ def _description_of_rank(runs: Sequence[Scenario]) -> dict[str, Any]:
     }
     return {
         "host": platform.node(),
-        "files": _hashes_of_files(runs),
+        "files": {
+            part: hashed for run in runs for part, hashed in run.inputs().items() if kind_of(part) in ("file", "app")
+        },
         "node_files": sorted({name for run in runs for name in run.files().keys() - run.named_files}),
         "graphs": _hashes_of_graphs(runs),
         "same": settings,
@@ -104,34 +107,14 @@ def _compared_settings(run: Scenario) -> dict[str, Any]:
     return settings
 
 
-def _hashes_of_files(runs: Sequence[Scenario]) -> dict[str, str]:
-    """Return the hash of each file that the runs name, and one hash for the whole code of each Flower app."""
-    paths = {name: path for run in runs for name, path in run.files().items()}
-    hashes = {name: sha256_of(path) for name, path in paths.items()}
-    for run in runs:
-        if run.problem and "app" in run.problem:
-            hashes[str(run.problem["app"])] = run.app_code()
-    return hashes
-
-
-def _check_same_files(
-    root_hashes: dict[str, str], other_hashes: dict[str, str], place: str, node_files: set[str]
-) -> None:
-    """Raise an error for the first file whose hash differs between rank 0 and the rank that `place` names."""
-    difference = next(_differences(root_hashes, other_hashes), None)
-    if difference is None:
-        return
-    name, root_hash, other_hash = difference
-    if not other_hash:
-        how, where = "is missing", place
-    elif not root_hash:
-        how, where = "is missing", "rank 0"
-    else:
-        how, where = "has another content", place
+def _refuse_other_file(part: str, of_root: dict[str, Any], of_rank: dict[str, Any], place: str) -> None:
+    how = "has another content" if part in of_root["files"].keys() & of_rank["files"].keys() else "is missing"
     advice = "Every host needs the same file"
-    if name in node_files:
+    if in_words([part]) in (*of_root["node_files"], *of_rank["node_files"]):
         advice = "A sweep or tuning needs the files of all nodes on every host. Copy them, or compare `variants`"
-    raise RunError(f"ranks disagree: {name} {how} on {where}. {advice}")
+    raise RunError(
+        f"ranks disagree: {in_words([part])} {how} on {place if part in of_root['files'] else 'rank 0'}. {advice}"
+    )
 
 
 def _check_same_settings(of_root: dict[str, Any], of_other: dict[str, Any], place: str) -> None:

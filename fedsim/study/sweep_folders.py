@@ -86,7 +86,8 @@ def _leaves(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
         yield key, None
     elif isinstance(value, Mapping) and value:
         for name, inner in value.items():
-            yield from _leaves(inner, f"{key}.{name}".lstrip("."))
+            step = name.replace(".", ",") if key == "variants" else name
+            yield from _leaves(inner, f"{key}.{step}".lstrip("."))
     elif isinstance(value, Provided):
         yield key, [part.hash for part in (*value.contents.values(), *value.bulk.values())]
     else:
