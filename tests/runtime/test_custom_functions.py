@@ -179,10 +179,11 @@ def test_only_parameters_without_a_value_are_filled():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sampling", [{"size": 3}, {"kind": "poisson", "size": 1}])
-def test_a_formula_computes_only_its_minibatch(sampling):
+def test_a_formula_computes_only_its_minibatch(sampling, monkeypatch):
     """With `batch`, a formula differentiates the counted records only, and gives the model of one that has all."""
     points = torch.from_numpy(np.random.default_rng(0).normal(size=(6, 20, 3)))
     sizes = []
+    monkeypatch.setattr("fedsim.runtime.inputs.probe", lambda prepared: {})
 
     def of_batch(node, x, batch):
         sizes.append(len(batch) * x.requires_grad)

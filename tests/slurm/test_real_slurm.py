@@ -157,9 +157,9 @@ fedsim.run(json.load(open("run.yaml")), problem=fedsim.Formula(value, 4, {"x": 2
 def test_a_requeued_script_with_a_time_in_its_arguments_continues():
     """It keeps its folder, and gets no note. The digest is that of a plain run."""
     Path("script.py").write_text(SCRIPT)
-    options = "--parsable --requeue --open-mode append --nodes 1 --ntasks 1 --time 30"
-    job = shell(f"sbatch {options} --wrap 'srun {sys.executable} script.py'")
-    wait_for_observation()
+    batch_script = (LAUNCH / "slurm-srun.sh").read_text()
+    Path("job.sh").write_text(batch_script.replace('fedsim "$@"', f"{sys.executable} script.py"))
+    job = running_job(Path("job.sh").resolve(), "")
     shell(PREEMPT)
     assert fedsim.load("runs/run").status == "interrupted"
     Path("finish").touch()
