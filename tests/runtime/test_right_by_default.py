@@ -58,6 +58,32 @@ def test_a_noise_floor_and_a_moving_target_are_no_divergence():
 
 
 @pytest.mark.slow
+def test_weight_decay_on_a_pretrained_network_is_no_divergence():
+    """The loss rises from almost 0 towards that of the penalised minimiser."""
+    X = torch.linspace(1, 3, 40)[:, None] * torch.tensor([1.0, -1.0]).repeat(20)[:, None]
+    model = torch.nn.Linear(1, 2, bias=False)
+    model.weight.data = torch.tensor([[0.0], [8.0]])
+    result = fedsim.run(
+        topology=RING,
+        problem=fedsim.Network(model, (X, (X[:, 0] > 0).long())),
+        algorithm={"kind": "decentralized_sgd", "eta": 0.1, "optimiser": {"kind": "sgd", "weight_decay": 0.2}},
+        schedule={"horizon": 40},
+    )
+    assert result.last("loss") > 100 * result.metrics["loss"][0]
+    assert result.outcome == "finished"
+
+
+@pytest.mark.slow
+def test_the_answer_names_the_key_of_the_channel_that_differs():
+    """The default of `channel.missing` is no difference."""
+    variants = {"extra": {}, "nids": {"algorithm.kind": "nids", "channel.noise": 0.01}}
+    sections = {"problem": {"kind": "quadratic"}, "algorithm": {"kind": "extra"}, "schedule": {"horizon": 5}}
+    answer = str(fedsim.answer(fedsim.run(topology=RING, variants=variants, **sections).folder))
+    assert "no fair comparison, because channel.noise differs" in answer
+    assert "channel.missing" not in answer
+
+
+@pytest.mark.slow
 def test_models_that_noise_has_spread_have_not_drifted_apart():
     """The noise of the channel leaves each node far worse than at the start."""
     sections = {

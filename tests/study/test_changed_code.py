@@ -104,7 +104,7 @@ def test_a_sweep_repeats_the_runs_whose_code_has_changed(way, tmp_path, capsys):
     second = fedsim.sweep(write(tmp_path, way, 4), folder="study", executor=Inline())
     assert second.runs[0].last("distance") == distance(0.04)
     assert (second.runs[1].folder / "run.json").stat().st_mtime_ns == kept
-    assert "changed since the last sweep in this folder, so 1 runs are repeated" in capsys.readouterr().err
+    assert "changed since the last sweep in this folder, so 1 run is repeated" in capsys.readouterr().err
     fedsim.sweep(write(tmp_path, way, 4), folder="study", executor=Inline(lambda: pytest.fail("nothing has changed")))
 
 

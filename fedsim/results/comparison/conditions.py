@@ -55,7 +55,7 @@ def _conditions(run: Result) -> dict[str, Any]:
     """Return the keys of a run that help or hinder any method, unless they have their defaults."""
     settings = run.settings
     values = {f"mixing.{key}": value for key, value in (settings.get("mixing") or {}).items() if value != "metropolis"}
-    values |= {f"channel.{key}": value for key, value in (settings.get("channel") or {}).items()}
+    values |= {f"channel.{key}": value for key, value in (settings.get("channel") or {}).items() if value != "last"}
     if isinstance(problem := settings.get("problem"), Mapping):
         values["problem.gradient_noise"] = problem.get("gradient_noise")
     return {key: value for key, value in values.items() if value}
