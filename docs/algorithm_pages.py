@@ -12,7 +12,18 @@ from typing import Any
 
 import yaml
 from formulas import FORMULAS
-from tables import groups, linked, row, sections_in, summary, table, types_of
+from tables import (
+    FOR_PRIVACY,
+    groups,
+    linked,
+    remark_on_default,
+    row,
+    sections_in,
+    summary,
+    table,
+    types_of,
+    without_repetitions,
+)
 
 from fedsim.algorithms.private import PrivateAlgorithm
 from fedsim.cli.keys import Key, keys_of_section, text_of
@@ -63,18 +74,32 @@ def page(kind: str) -> str:
     if example := cleandoc(cls.__doc__ or "").partition("\nExample:\n")[2]:
         lines += ["## Example", "", "```pycon", dedent(example), "```", ""]
     lines += ["## Parameters", ""]
-    keys = keys_of_section(cls)
-    # Other methods have a key `clip_grad` with another meaning, so a link to the common keys would mislead.
-    radii = cls.radii if issubclass(cls, PrivateAlgorithm) else ()
-    keys = [replace(k, meaning=f"{k.meaning}. **Required with `privacy`**") if k.name in radii else k for k in keys]
-    common = [key for key in keys if key in common_keys()]
-    own = [key for key in keys if key not in common]
+    common = [key for key in _keys(kind) if key in common_keys()]
+    own, as_in_other = _own_keys()[kind]
     with_sections = {key.name for key in own if _accepts_same_sections(cls, key.name)}
-    if own or not common:
+    if own or not (common or as_in_other):
         lines += table(own, lambda key: _linked(key.name) if key.name in with_sections else f"`{key.name}`")
+    lines += as_in_other
     if common:
         lines += [f"Common keys: {', '.join(map(_with_default, common))}.", ""]
     return "\n".join([*lines, *scenarios(kind)])
+
+
+def _keys(kind: str) -> list[Key]:
+    cls = registry.find("algorithm", kind, ROOT)
+    # Other methods have a key `clip_grad` with another meaning, so a link to the common keys would mislead.
+    radii = cls.radii if issubclass(cls, PrivateAlgorithm) else ()
+    return [
+        replace(key, meaning=f"{key.meaning}. {FOR_PRIVACY}") if key.name in radii else key
+        for key in keys_of_section(cls)
+    ]
+
+
+@cache
+def _own_keys() -> dict[str, tuple[list[Key], list[str]]]:
+    """Return the keys that the page of each algorithm describes, and its reference to the page of a related one."""
+    special = {kind: [key for key in _keys(kind) if key not in common_keys()] for kind in registry.kinds("algorithm")}
+    return without_repetitions(special, "{}.md#parameters")
 
 
 def _linked(name: str) -> str:
@@ -83,8 +108,7 @@ def _linked(name: str) -> str:
 
 def _with_default(key: Key) -> str:
     """Return a link to a common key, with its default if it has one."""
-    remark = {"": " (required)", "null": ""}.get(key.default, f" (default `{key.default}`)")
-    return _linked(key.name) + remark
+    return _linked(key.name) + remark_on_default(key)
 
 
 def _accepts_same_sections(cls: type, name: str) -> bool:
@@ -114,7 +138,7 @@ def index() -> str:
     heads = next(iter(traits.values()))
     start = (
         f"fedsim contains {len(classes)} methods. Each one has a page with its formulas, its parameters, and the "
-        "differences from the paper."
+        "differences from the paper. [The suite](../suite/README.md) compares tuned methods."
     )
     lines = ["# Algorithms", "", start, "", NETWORKS, "", row("kind", *heads), "|---" * (len(heads) + 1) + "|"]
     lines += [row(f"[{kind}]({kind}.md)", *cells.values()) for kind, cells in traits.items()]
@@ -139,7 +163,7 @@ def _group_of(kind: str, cls: type) -> str:
 
 
 def scenarios(kind: str) -> list[str]:
-    """Return the section with links to the shipped scenarios that run this algorithm, if any. Each begins with its claim."""
+    """Return the section with links to the shipped scenarios that run this algorithm, if any."""
     links = []
     for file, content in _shipped().items():
         changes = (v or {} for v in (content.get("variants") or {}).values())
@@ -150,7 +174,7 @@ def scenarios(kind: str) -> list[str]:
             links.append(f"[{file.stem}](../../{file.relative_to(ROOT)})")
     if not links:
         return []
-    return ["## Scenarios", "", f"{', '.join(links)}. [The suite](../suite/README.md) compares tuned methods.", ""]
+    return ["## Scenarios", "", f"{', '.join(links)}.", ""]
 
 
 @cache

@@ -8,7 +8,7 @@ from inspect import getdoc, signature
 from pathlib import Path
 from typing import Any
 
-from tables import Group, groups, row, sections_in, summary, table, types_of
+from tables import Group, groups, row, sections_in, summary, table, types_of, without_repetitions
 
 from fedsim.cli.keys import Key, keys_of_section, text_of
 from fedsim.columns import TABLE
@@ -36,12 +36,8 @@ available per node, for example as `gradients_per_node`.
 You can end a run when a column reaches a value. The last column of the table has the name for the section `stop`, as in
 `stop: {gradients: 1000}`.
 
-Metrics of nodes have three more forms, which you can record and plot: `node_test_accuracy.3` belongs to node 3,
-`node_test_accuracy.worst` is the mean over the worst tenth of the nodes, and `node_test_accuracy.spread` is the
-standard deviation over the nodes.
-
-The table does not list every combination of a model, held-out records and a score, such as `own_test_f1` or
-`validation_accuracy`. The page on [scores](scores.md) defines these."""
+The page on [scores](scores.md) defines further combinations of a model, held-out records and a
+score, such as `own_test_f1`, and summaries over the nodes, such as `node_test_accuracy.worst`."""
 COMPRESSORS = """Values of `algorithm.compress.kind`. The theory of a method depends on one of two constants of the
 compressor Q. In the formulas, `d` is the number of compressed numbers:
 
@@ -157,10 +153,11 @@ def kinds_page(section: str) -> str:
         lines += [f"## {heading}", ""]
         lines += ["All kinds have these keys." if everywhere else f"{_listed(list(group.kinds))} have these keys.", ""]
         lines += table(group.keys)
-    for kind in described:
+    for kind, (own, as_in_other) in without_repetitions({kind: special[kind] for kind in described}, "#{}").items():
         lines += [f"## {kind}", "", text_of(documented[kind]), ""]
         links = [f"[{h}](#{slug(h)})" for h, group in zip(headings, common, strict=True) if kind in group.kinds]
-        lines += table(special[kind]) if special[kind] or not links else []
+        lines += table(own) if own or not (links or as_in_other) else []
+        lines += as_in_other
         lines += [f"{'More keys' if special[kind] else 'Keys'}: {' and '.join(links)}.", ""] if links else []
     return "\n".join(lines)
 

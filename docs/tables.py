@@ -5,9 +5,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Any, get_args, get_origin, get_type_hints
 
 from fedsim.cli.keys import Key, keys_of_section, text_of
+
+# Number of words from which on the descriptions that a kind shares with an earlier one give way to a link.
+MANY_WORDS = 35
+FOR_PRIVACY = "**Required with `privacy`**"
 
 
 def row(*cells: str) -> str:
@@ -16,20 +21,51 @@ def row(*cells: str) -> str:
 
 
 def table(keys: Iterable[Key], name: Callable[[Key], str] = lambda key: f"`{key.name}`") -> list[str]:
-    """Return a table of keys, followed by an empty line. `name` returns the first cell."""
+    """Return a table of keys, followed by an empty line. Neighbours that only differ in their `name` share a row."""
     keys = list(keys)
     if not keys:
         return ["No keys.", ""]
     lines = [row("key", "default", "values", "meaning"), "|---|---|---|---|"]
-    for key in keys:
-        default = {"": "required", "null": "not set"}.get(key.default, f"`{key.default}`")
-        lines.append(row(name(key), default, linked(key.values), key.meaning))
+    for (default, values, meaning), alike in groupby(keys, lambda key: (key.default, key.values, key.meaning)):
+        shown = {"": "required", "null": "not set"}.get(default, f"`{default}`")
+        lines.append(row(", ".join(map(name, alike)), shown, linked(values), meaning))
     return [*lines, ""]
 
 
 def linked(values: str) -> str:
-    """Replace references to commands in the values of a key by links to pages."""
+    """Replace references to commands, and the forms of a schedule, in the values of a key by links to pages."""
+    schedule = r"list of number >= 0(, auto)? or \{kind: constant [^}]*\}"
+    values = re.sub(f", {schedule}", r"\1 or [schedule](../guide/step-sizes.md#schedules)", values)
     return re.sub(r"see `fedsim list (\w+)`", r"see [\1](../reference/\1.md)", values)
+
+
+def remark_on_default(key: Key) -> str:
+    """Return the words that follow the name of a key in a sentence: its default, or that it is required."""
+    if key.meaning.endswith(FOR_PRIVACY):
+        return " (required with `privacy`)"
+    return {"": " (required)", "null": ""}.get(key.default, f" (default `{key.default}`)")
+
+
+def without_repetitions(keys_by_kind: dict[str, list[Key]], address: str) -> dict[str, tuple[list[Key], list[str]]]:
+    """Return for each kind the keys that it describes itself, and the lines that refer to an earlier kind for the rest.
+
+    `address` is the target of the link, with `{}` for the kind.
+    """
+    result: dict[str, tuple[list[Key], list[str]]] = {}
+    for kind, keys in keys_by_kind.items():
+        shared = {earlier: [key for key in keys if key in own] for earlier, (own, _) in result.items()}
+        source = max(shared, key=lambda earlier: _words(shared[earlier]), default="")
+        if not source or _words(shared[source]) < MANY_WORDS:
+            result[kind] = keys, []
+            continue
+        names = ", ".join(f"`{key.name}`{remark_on_default(key)}" for key in shared[source])
+        line = f"As in [{source}]({address.format(source)}): {names}."
+        result[kind] = [key for key in keys if key not in shared[source]], [line, ""]
+    return result
+
+
+def _words(keys: list[Key]) -> int:
+    return sum(len(key.meaning.split()) for key in keys)
 
 
 def summary(cls: Any) -> str:
