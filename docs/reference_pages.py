@@ -43,8 +43,9 @@ compressor Q. In the formulas, `d` is the number of compressed numbers:
 
 - `delta`, if Q is contractive: `E ||v - Q(v)||^2 <= (1 - delta) ||v||^2`. Larger is better.
 - `omega`, if Q is unbiased: `E Q(v) = v` and `E ||v - Q(v)||^2 <= omega ||v||^2`. Smaller is better."""
-LOSSES = """Values of `problem.loss.kind`, for `problem.kind: linear`. z is the prediction `a'x` of a record, and y its label.
-Two classes have the labels -1 and +1. You can also [write a loss](../guide/custom-problems.md#a-loss).
+LOSSES = """Values of `problem.loss.kind`, for `problem.kind: linear`. z is the prediction `a'x` of a record,
+and y its label. Two classes have the labels -1 and +1.
+You can also [write a loss](../guide/custom-problems.md#a-loss).
 
 Each loss has its own scale. To choose one, or a key such as `delta`, compare a score like `validation_mae`, and not
 `loss`. No loss has dual gradients, and one with a kink has no Hessian products. Above 1,000 features, the optimum needs
