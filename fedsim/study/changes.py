@@ -57,7 +57,7 @@ def continued(run: Result, scenario: Scenario, folder: Path, cache: dict[str, An
     if needs_problem(run.facts):
         p = prepare(with_stored_solutions(scenario, folder), cache)
         sizes = _sizes_in({"topology": topology_facts(p), "problem": {"dim": p.problem.dim, **p.problem.facts()}})
-        before, now = {**before, **_sizes_in(run.facts)}, now | sizes | built_inputs(p)
+        before, now = {**before, **_sizes_in(run.facts)}, {**now, **sizes, **built_inputs(p)}
         parts = on_root(accepted_parts)
     if unknown := _unknown_parts(scenario, before, now):
         say("note", f"{folder}: these parts cannot be compared, and count as unchanged: {', '.join(unknown)}")
