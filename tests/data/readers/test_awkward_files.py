@@ -32,6 +32,16 @@ def test_a_stray_quote_is_refused_with_its_line(tmp_path, n_rows, row, later, fi
         table_columns(table(tmp_path, {row: '"oops', row + 5: later}, n_rows, file))
 
 
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("head", ["", "text,a,y"])
+@pytest.mark.parametrize("n_rows", [40, 80_000])
+def test_quoted_cells_are_read_with_any_line_end(tmp_path, end, head, n_rows):
+    """The first cell may follow a byte order mark, and the breaks inside cells may differ from those of the rows."""
+    rows = ['"one,",0,0', *(f'"two\n",{k},{k % 3}' for k in range(1, n_rows))]
+    (tmp_path / "t.csv").write_bytes(end.join([*filter(None, [head]), *rows, ""]).encode("utf-8-sig"))
+    assert list(table_columns(tmp_path / "t.csv").values())[1].tolist() == list(range(n_rows))
+
+
 @pytest.mark.parametrize(("file", "before", "after"), [("t.json", '[{"a": 1},', "]"), ("t.jsonl", '{"a": 1}', "")])
 def test_deep_json_is_refused_with_its_place(tmp_path, file, before, after):
     """Brackets in strings do not count."""
