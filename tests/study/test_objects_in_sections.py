@@ -25,7 +25,7 @@ PLAIN = {
     "checkpoint": {"every": 1},
 }
 LOGGING = """
-import collections, csv, gzip, os, zipfile
+import collections, csv, gzip, io, os, tarfile, zipfile
 from dataclasses import dataclass
 from fedsim.algorithms.extra import Extra
 import shared_log
@@ -37,6 +37,9 @@ ROWS = csv.DictWriter(open("unnamed.log", "a"), ["k"])
 OTHERS = {"log": open("entry.log", "a")}
 ZIPPED = gzip.open(f"{os.getpid()}-{os.urandom(4).hex()}.gz", "wt")
 ARCHIVE = zipfile.ZipFile(f"{os.getpid()}-{os.urandom(4).hex()}.zip", "w")
+with tarfile.open(fileobj=(packed := io.BytesIO()), mode="w") as tar:
+    tar.addfile(tarfile.TarInfo("member"))
+WITHOUT_FILENO = io.TextIOWrapper(tarfile.open(fileobj=io.BytesIO(packed.getvalue())).extractfile("member"))
 MANY = [open(os.devnull) for _ in range(100)] + [open("many.log", "a")]
 LAZY = collections.defaultdict(lambda: open("lazy.log", "a"))
 closure = (lambda file: lambda k: print(k, file=file))(open("closure.log", "a"))
