@@ -20,6 +20,7 @@ from cvxpy.constraints.finite_set import FiniteSet
 from cvxpy.constraints.nonpos import Inequality, NonNeg
 from cvxpy.constraints.psd import PSD
 from cvxpy.constraints.zero import Equality, Zero
+from cvxpy.reductions.solvers.conic_solvers.clarabel_conif import dims_to_solver_cones
 from numpy.typing import NDArray
 
 from fedsim.errors import InputError, RunError
@@ -75,6 +76,7 @@ class NodeProgram:
             raise self.mistake("has an indicator in its cost. Return its constraints instead") from None
         self._own, self.coupled = own, coupled
         self.is_equation = [not isinstance(each, Inequality) for each in coupled for _ in range(each.size)]
+        self.has_swappable_sides = any(isinstance(each, Equality) for each in coupled)
         self._last_measured = b"", np.empty(0)
 
     def mistake(self, text: str) -> InputError:
@@ -104,7 +106,7 @@ class NodeProgram:
         # The row of a price that the node does not need has nothing but its entry of w.
         A = data["A"] != 0
         self.holds = A[:, self.of_w].T @ (A @ np.ones(A.shape[1]) + (data["b"] != 0)) > 1
-        self._conic = conic = Conic.of(data)
+        self._conic = conic = Conic.of(data, dims_to_solver_cones(data["dims"]))
         if not all(np.isfinite(part).all() for part in (conic.P.data, conic.A.data, conic.b, conic.c)):
             raise self.mistake("has an infinite number that is no loose limit. Correct its data")
         return conic
