@@ -44,10 +44,8 @@ def predict(
 
     if file.suffix.lower() != ".csv":
         raise InputError(f"{file}: fedsim writes the predictions as CSV. Give a name that ends in .csv")
-    if file.exists() and rows.exists() and file.samefile(rows):
-        raise InputError(f"{file}: the predictions would replace the new rows. Give another name")
     run = load_run(folder)
-    refuse_as_output(file, [run])
+    refuse_as_output(file, [run], [rows])
     with _warnings_as_notes():
         n_rows = Predictor(run, _which_model(node, best))._write(rows, file, with_probabilities=proba)
     print(f"{n_rows:,} predictions: {file}")

@@ -70,6 +70,13 @@ def test_an_error_names_the_conversion_that_cuts_a_gradient(term, name):
     assert name in str(caught.value)
 
 
+def test_a_study_checks_the_start_of_its_formula_once(tmp_path, monkeypatch):
+    checks = []
+    monkeypatch.setattr("fedsim.runtime.build.refuse_cut_gradient", lambda *arguments: checks.append(arguments))
+    fedsim.sweep(scenario_of(lambda node, x: x @ x), seeds=2, folder=tmp_path)
+    assert len(checks) == 1
+
+
 def test_an_inner_function_is_checked_too():
     """A bilevel problem differentiates both of its formulas."""
     inner = Formula(lambda node, x: x[0] * float(x[1]), 6, {"x": 2})

@@ -88,6 +88,7 @@ def test_menus_table_and_slider_show_the_recorded_numbers(browser, study):
         assert page.locator("#ranking tbody th").all_inner_texts() == ["D-SGD", NAME]
         assert page.locator("#panels strong").all_inner_texts() == [NAME]
         assert page.is_visible("#alike")
+        assert "2 seeds. They gave identical runs." in page.inner_text("body")
         page.locator("#ranking input").nth(1).uncheck()
         assert page.locator("#panels strong").all_inner_texts() == ["D-SGD"]
         assert not page.is_visible("#alike")

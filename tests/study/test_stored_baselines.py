@@ -158,6 +158,7 @@ def test_invalid_panels_are_refused(section, message):
 def test_the_note_on_identical_seeds_names_no_stored_baseline(task, tmp_path):
     """Only the user's method is news."""
     study = fedsim.run(task, overrides=[MINE, "seeds=2", "report.topology.n=4", "select.trials=1"], folder=tmp_path)
+    assert fedsim.answer(study).seed_notes[0].endswith("They gave identical runs for dlm, n = 4.")
     assert identical_seed_notes(study) == [
         "dlm, n = 4: its 2 seeds gave identical runs, since nothing in them is random"
     ]
