@@ -45,7 +45,12 @@ _CAPTION_LINE_INCHES = 0.14
 
 
 def draw_across(
-    result: Result | StudyResult, key: str, out: Path | None, width: Width | None, shows_notes: bool, linear_axes: str
+    result: Result | StudyResult,
+    key: str,
+    out: Path | None,
+    width: Width | None,
+    shows_notes: bool,
+    linear_axes: str = "",
 ) -> Drawing:
     """Write the figure, with a panel for each value of the study's other reported keys.
 

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
 
 MOST_NODE_MODEL_BYTES = 1 << 30  # The models of all nodes are left out above this, unless they are the run's result.
+MOST_GATHERED_BYTES = 1 << 22  # Larger models arrive in pieces, for which rank 0 waits for one rank after another.
 
 
 class ModelSaver:
@@ -130,10 +131,16 @@ class ModelSaver:
         are_result = p.has_personal_models and not (p.scenario.is_tuning or self._slot)
         if not self._wants_node_models() or are_equal or (are_too_large and not are_result):
             return
-        if not self._slot:
+        if not self._slot and p.layout.n * common.nbytes > MOST_GATHERED_BYTES:
             self._write_node_models(in_blocks(models), common)
-        elif (rows := gather_rows(as_tensor(models).numpy(), p.layout)) is not None:  # Only rank 0 gets them.
+            return
+        rows = gather_rows(as_tensor(models).numpy(), p.layout)
+        if rows is None:  # Only rank 0 gets them.
+            return
+        if self._slot:
             write_padded_rows(self._folder / NODES_FILE, rows, p.topology.position, self._slot)
+        else:
+            write_rows(self._folder / NODES_FILE, rows[p.topology.position])
 
     def _write_node_models(self, models: RowBlocks, common: NDArray[Any]) -> None:
         """Write the rows `[n, width]` as a NumPy file. No rank holds more than one piece of them in addition."""
