@@ -7,7 +7,7 @@ from types import SimpleNamespace, coroutine
 import numpy as np
 import pytest
 import torch
-from support.runs import started_runner
+from support.runs import final_result, started_runner
 
 import fedsim
 from fedsim.algorithms.cdproxsgt import BEER, CDProxSGT, ChocoSGD, allowed_gamma
@@ -305,7 +305,7 @@ def test_a_coarse_compressor_gossips_by_the_step_that_it_allows(tmp_path):
     }
     derived = fedsim.run(scenario, folder=tmp_path / "derived")
     assert {c["name"]: c["value"] for c in derived.constants}["gamma"] == 0.025
-    bold = fedsim.run(scenario, overrides=["algorithm.gamma=0.5"], folder=tmp_path / "bold")
+    bold = final_result(fedsim.run, scenario, overrides=["algorithm.gamma=0.5"], folder=tmp_path / "bold")
     assert any("may diverge; gamma: 0.025 is safer" in note for note in bold.facts["notes"])
     ends = [run.metrics["consensus"].iloc[-1] for run in (derived, bold)]
     assert ends[0] < 100 < 1e6 < ends[1]
@@ -524,8 +524,15 @@ def test_nodes_count_alike_however_many_records_they_have(tmp_path):
         "problem": {
             "kind": "ridge",
             "l2": 0.1,
-            "data": {"kind": "csv", "file": str(tmp_path / "table.csv"), "label": "y", "drop": ["owner"]},
+            "data": {
+                "kind": "csv",
+                "file": str(tmp_path / "table.csv"),
+                "label": "y",
+                "drop": ["owner"],
+                "bias": False,
+            },
             "partition": {"kind": "column", "column": "owner"},
+            "weights": "uniform",
         },
         "algorithm": {"kind": "dproxsgt", "eta": 0.1},
         "schedule": {"horizon": 800},

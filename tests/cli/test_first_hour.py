@@ -66,11 +66,8 @@ def test_check_begins_with_the_task_and_ends_with_a_verdict(printed, tmp_path):
     assert any(line.startswith("  note: ") for line in lines)
 
 
-def test_dadao_names_the_intercept_that_l2_does_not_cover(tmp_path):
-    """It does not ask for the l2 term that the user has already given, and its advice works."""
+def test_dadao_runs_with_an_intercept_that_l2_does_not_cover(tmp_path):
+    """It estimates mu, and needs no further key."""
     scenario = RUN | {"topology": {"kind": "ring", "n": 4}, "problem": PROBLEM | {"penalise_bias": False}}
-    with pytest.raises(fedsim.InputError, match="penalise_bias: false, l2 does not cover the intercept") as raised:
-        fedsim.check(scenario)
-    assert "add l2" not in str(raised.value)
-    run = fedsim.run(scenario, overrides=raised.value.advice, folder=tmp_path / "run")
+    run = fedsim.run(scenario, overrides=["schedule.horizon=3000"], folder=tmp_path / "run")
     assert run.last("loss") < run.column("loss")[0] / 2

@@ -443,7 +443,7 @@ def test_a_class_that_breaks_bit_equality_runs_and_the_result_says_so(tmp_path, 
 
 @pytest.mark.slow
 def test_gradients_that_take_long_are_not_looked_at_before_the_run(tmp_path):
-    """A custom problem with gradients of 0.2 s computes two of them before the run, and not a hundred."""
+    """A custom problem with gradients of 0.2 s computes two of them for its checks, and not a hundred."""
     asked = []
 
     class Dear(Quadratic):
@@ -458,7 +458,7 @@ def test_gradients_that_take_long_are_not_looked_at_before_the_run(tmp_path):
     given = {"algorithm": {"kind": "decentralized_sgd", "eta": 0.1, "batch": None}, "schedule": {"horizon": 2}}
     fedsim.run(topology=nx.cycle_graph(6), problem=problem, **given, folder=tmp_path / "run")
     assert asked[:2] == [1, 1]
-    assert len(asked) == 2 + 2
+    assert len(asked) == 2 + 6 + 2  # the checks, the probe and the rounds
 
 
 def test_shipped_baselines_use_what_the_guide_documents():

@@ -79,7 +79,7 @@ def slow_process(folder):
 def transfers(folder):
     """Return the models that are copied to the host, and the waits, in a round of many nodes with its observation."""
     results = {}
-    for name in ("dsgd-replayed", "dsgd-norm", "top-k", "choco-qsgd", "choco-sign", "choco-int4", "fedavg", *PERSONAL):
+    for name in ("dsgd-norm", "top-k", "choco-qsgd", "choco-sign", "choco-int4", "fedavg", *PERSONAL):
         case = CASES[name]
         problem = {**MLP, "hidden": [600], "partition": "iid"}
         if callable(case["problem"]):

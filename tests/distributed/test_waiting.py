@@ -169,7 +169,8 @@ def test_a_signal_on_one_rank_stops_all_after_the_round_of_the_leading_one(job, 
     assert "a checkpoint was saved" in results["signal"][0]
     assert not (folder / f"began-signal-{PAUSE + N + 1}").exists()
     whole = fedsim.run(**scenario(Pausing()), folder=tmp_path)
-    resumed = fedsim.resume(folder / "signal", algorithm=Pausing("signal"))
+    # Unlike the job, pytest has rewritten the assertions in this file.
+    resumed = fedsim.resume(folder / "signal", algorithm=Pausing("signal"), accept_changes=True)
     assert resumed.metrics["distance"].tolist() == whole.metrics["distance"].tolist()
 
 

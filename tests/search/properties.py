@@ -295,7 +295,7 @@ def command(*words, cwd):
 def can_be_used(scenario, result, folder, with_figures):
     """The commands that read a result work on it."""
     result.model()
-    command("export", result.folder, "model.pt", *["--best"] * ("keep" in scenario), cwd=folder)
+    command("export", result.folder, "model.pt", *["--best"] if "keep" in scenario else ["--node", "mean"], cwd=folder)
     command("compare", result.folder, cwd=folder)
     if with_figures:
         command("plot", result.folder, "--out", "figure.svg", cwd=folder)

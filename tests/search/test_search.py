@@ -147,9 +147,6 @@ FINISH = {
         f"{SGD}keep: {{best: loss}}\ncluster: {{offline: 0.9}}\n"
         "problem: {kind: module, hidden: [3], composite: {kind: non_negative}, data: {kind: iris}}"
     ),
-    "growth with a schedule and a second step size": scenario(
-        f"{QUADRATIC}algorithm: {{kind: lead, eta: {{kind: inverse, from: 30}}, gamma: 1.0}}"
-    ),
     "rare metric at the end of a run that is extended": scenario(
         f"{QUADRATIC}{SGD}record: {{every: 1, intervals: {{loss: 2}}}}"
     ),
@@ -216,6 +213,14 @@ def test_combinations_that_are_easy_to_break_finish(name):
     with with_each_proof_once():
         assert refusal(FINISH[name]) is None
         assert check_all(Draft(FINISH[name], []))
+
+
+@pytest.mark.slow
+def test_growth_with_a_schedule_and_a_second_step_size_is_explained(tmp_path):
+    """The advice cannot divide a schedule."""
+    growing = scenario(f"{QUADRATIC}algorithm: {{kind: lead, eta: {{kind: inverse, from: 30}}, gamma: 1.0}}")
+    with pytest.raises(fedsim.Diverged, match="grew from"):
+        fedsim.run(growing, folder=tmp_path)
 
 
 @pytest.mark.slow

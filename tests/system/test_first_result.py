@@ -32,12 +32,12 @@ class Pause(event.Listener):
     def on_end(self, event):
         pass
 
-def announced(name, on_exit, lock=kernels._lock_if_possible):
+def announced(name, lock=kernels.one_at_a_time):
     if name.startswith("compile"):
         print("locking", flush=True)
-    lock(name, on_exit)
+    return lock(name)
 
-kernels._lock_if_possible = announced
+kernels.one_at_a_time = announced
 event.register("numba:compile", Pause())
 print(doubled(21))
 """

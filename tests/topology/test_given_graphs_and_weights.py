@@ -117,7 +117,7 @@ def test_frames_and_sparse_matrices_mix_as_their_numbers_say(mixing, has_note, t
     centres = np.array([[1.0], [2.0], [4.0], [8.0]])
     run = {"problem": {"kind": "quadratic", "centres": centres}, "algorithm": {"kind": "decentralized_sgd", "eta": 1.0}}
     result = fedsim.run(topology=GRAPH, mixing=mixing, schedule={"horizon": 1}, folder=tmp_path, **run)
-    np.testing.assert_allclose([result.model(node) for node in range(4)], EXPECTED @ centres, rtol=1e-6)
+    np.testing.assert_allclose([result.model(f"#{node}") for node in range(4)], EXPECTED @ centres, rtol=1e-6)
     assert any("matched with the names" in note for note in result.facts["notes"]) == has_note
     if "matrix" in mixing:
         assert fedsim.resume(tmp_path, overrides={"schedule.horizon": 2}, topology=GRAPH).last("round") == 2

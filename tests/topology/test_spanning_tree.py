@@ -56,5 +56,6 @@ def test_a_run_of_an_earlier_version_keeps_its_tree():
     sections = {"problem": {"kind": "consensus"}, "algorithm": {"kind": "nids"}, "schedule": {"horizon": 1}}
     (new,) = load_study({"topology": topology, **sections}).runs
     shared = {}
-    trees = [prepare(run, shared).topology.graph for run in (new.with_rules_of({"topology": {}}), new)]
+    old = new.with_rules_of({"topology": {}, "kept_rules": ["tree_from_guess"]})
+    trees = [prepare(run, shared).topology.graph for run in (old, new)]
     assert list(map(nx.diameter, trees)) == [27, 19]

@@ -2,6 +2,7 @@
 
 import pytest
 from support.cases import Tracking, without_trials
+from support.runs import final_result
 
 import fedsim
 from fedsim.errors import InputError, Stopped
@@ -18,7 +19,7 @@ FUNCTIONS = EVENTS | {"algorithm": {"kind": "a2cid2", "step": 0.01}}
 
 
 def played(scenario, folder, **stop):
-    result = fedsim.run(scenario | {"stop": stop} if stop else scenario, folder=folder)
+    result = final_result(fedsim.run, scenario | {"stop": stop} if stop else scenario, folder=folder)
     return result, result.metrics.iloc[-1]
 
 

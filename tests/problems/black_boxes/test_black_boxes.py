@@ -26,6 +26,7 @@ from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.black_boxes.functions import STANDARD
 from fedsim.problems.black_boxes.metric_objective import score
 from fedsim.problems.build import build
+from fedsim.results.folder import write_facts
 
 DIGITS = {"data": {"kind": "digits"}, "partition": {"kind": "shards", "shards": 7, "seed": 0}}
 
@@ -233,6 +234,7 @@ def test_points_come_back_in_the_users_units(tmp_path):
     log = run.queries
     assert [f(np.array(x), node, 0) for x, node in zip(log.x, log.node, strict=True)] == log.value.tolist()
     (tmp_path / "run/points.npz").unlink()  # as in folders of version 0.1.0
+    write_facts(tmp_path / "run/run.json", run.facts | {"format": 0, "versions": {"fedsim": "0.1.0"}, "inputs": {}})
     assert run.model("best") == pytest.approx(run.metrics[["x.0", "x.1"]].iloc[best].to_numpy(), abs=0.5)
 
 
