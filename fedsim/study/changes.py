@@ -61,7 +61,8 @@ def continued(run: Result, scenario: Scenario, folder: Path, cache: dict[str, An
         parts = on_root(accepted_parts)
     if unknown := _unknown_parts(scenario, before, now):
         say("note", f"{folder}: these parts cannot be compared, and count as unchanged: {', '.join(unknown)}")
-    return replace(scenario, accepted_changes={part: before.get(part) for part in parts} | scenario.accepted_changes)
+    accepted = {part: before.get(part) for part in parts}
+    return replace(scenario, accepted_changes={**accepted, **scenario.accepted_changes})
 
 
 @contextmanager
