@@ -292,5 +292,6 @@ def test_a_report_has_no_commands_that_windows_cannot_run(monkeypatch, tmp_path)
     result = study(tmp_path, [("a", seed, [1]) for seed in range(n_runs)])
     for platform, starts in (("linux", ["for s"] * 2), ("win32", ["fedsim run"] * n_runs)):
         monkeypatch.setattr(reproduce, "sys", SimpleNamespace(platform=platform))
-        lines = [line for _, lines in reproduce.instructions(result).commands for line in lines]
+        whole_study, *lines = [line for _, lines in reproduce.instructions(result).commands for line in lines]
+        assert whole_study.startswith("fedsim run")
         assert [" ".join(line.split()[:2]) for line in lines] == starts

@@ -51,7 +51,8 @@ def test_only_the_migrations_name_a_release():
     pattern = re.compile(rf"(?<![\d.])({releases})(?![\d.]*\d)|predates_\d")
     files = {file.relative_to(package).as_posix(): file for file in package.rglob("*.py")}
     naming = {name for name, file in files.items() if pattern.search(file.read_text(encoding="utf-8"))}
-    assert {name for name in naming if not name.startswith("results/migrations/")} == {"training/stored_states.py"}
+    allowed = {"training/stored_states.py", "__init__.py"}  # The latter has the present version.
+    assert {name for name in naming if not name.startswith("results/migrations/")} <= allowed
 
 
 def test_the_hashes_of_files_of_an_earlier_version_still_count(tmp_path):
