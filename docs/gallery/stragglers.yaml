@@ -1,5 +1,5 @@
 name: slow machines
-claim: Asynchronous gossip does not wait for slow machines. It starts faster, but levels off at a larger error.
+claim: Asynchronous gossip does not wait for slow machines. With the same untuned step size, it gets close sooner than D-SGD.
 topology: {kind: grid, rows: 5, columns: 6}
 problem:
   kind: logistic
