@@ -17,6 +17,8 @@ def has_own_data(section: Mapping[str, Any] | None, options: Any) -> bool:
     """Return whether a section `problem` with these options has data of the user. None stands for an object."""
     if section is None or ":" in str(section.get("kind")):
         return True
+    if section.get("kind") == "test_function":  # Its `function` only names a built-in one.
+        return False
     if source := getattr(options, "data", None):
         return not (is_of_fedsim(type(source)) and source._is_public)
     has_own_text = section.get("corpus", "python_docs") != "python_docs"

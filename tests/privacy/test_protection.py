@@ -84,6 +84,7 @@ def refusal(scenario):
         ({"kind": "logistic", "data": "breast_cancer"}, False),
         ({"kind": "logistic", "data": "synthetic_classification"}, False),
         ({"kind": "shared_curvature"}, False),
+        ({"kind": "test_function", "function": "rosenbrock", "dim": 2}, False),
     ],
 )
 def test_the_default_follows_from_the_data(problem, protects):

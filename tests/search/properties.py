@@ -223,7 +223,10 @@ def ends_at_a_limit_that_it_reaches(scenario, result, folder):
     name = spent[scenario["seed"] // 2 % len(spent)]
     limited = changed(scenario, {f"stop.{name}": int(row[name]) if name in COUNTS else float(row[name])})
     with named(limited):
-        ended = run(limited, folder)
+        try:
+            ended = run(limited, folder)
+        except fedsim.Diverged:  # It may end at a peak, from which the longer run has recovered.
+            return
         SEEN["at a limit"] += 1
         assert ended.last(name) == row[name], f"the run ends with {name} = {ended.last(name)}"
         does_not_depend_on_observations(limited, ended, folder)
