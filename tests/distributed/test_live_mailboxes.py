@@ -338,7 +338,7 @@ hosts.run("-m fedsim run s.yaml --folder out --no-plot --no-progress".split(), "
 
 
 def test_distant_hosts_take_at_most_twice_the_predicted_time(here):
-    """The links set the pace: a node sends twice as many messages as they can carry."""
+    """The links limit the speed: a node sends twice as many messages as they can carry."""
     if not can_create_hosts():
         pytest.skip("virtual hosts need Linux, root and iproute2")
     common = {

@@ -1,4 +1,4 @@
-"""What runs and studies say about penalties: on the units of bounds, and on the best strength."""
+"""The notes of runs and studies about penalties: on the units of bounds, and on the best strength."""
 
 import numpy as np
 import pandas as pd
