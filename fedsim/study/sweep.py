@@ -22,12 +22,12 @@ from fedsim.results.trials import TABLE, offsets_in
 from fedsim.scenario.keywords import Sections
 from fedsim.scenario.load import Study
 from fedsim.scenario.overrides import parse_overrides
-from fedsim.study.changes import remembering_changes
+from fedsim.study.continuing.changes import remembering_changes
+from fedsim.study.continuing.restarts import Call, remove_own_markers
 from fedsim.study.execution.driver import numbered, run_study
 from fedsim.study.execution.executors import Executor, Workers
 from fedsim.study.folder import attach_folder_to_errors, refuse_unwritable
 from fedsim.study.rank_agreement import on_root, refuse_disagreement
-from fedsim.study.restarts import Call, remove_own_markers
 from fedsim.study.sweep_folders import default_folder, has_results_other_than_sweep, remember_task
 
 if TYPE_CHECKING:

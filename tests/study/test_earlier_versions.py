@@ -51,7 +51,7 @@ def test_resume_only_retries_the_failed_tuning_cell_of_this_version(tmp_path, mo
         patch.setattr("fedsim.study.single_run.play", failing)
         fedsim.run(grid, folder=tmp_path)
         before = files_in(tmp_path)
-        patch.setattr("fedsim.study.earlier_versions.__version__", "99.0.0")
+        patch.setattr("fedsim.study.continuing.earlier_versions.__version__", "99.0.0")
         assert fedsim.resume(tmp_path).runs[0].settings["algorithm"]["eta"] == 0.1
     assert files_in(tmp_path) == before
     assert "run `fedsim sweep SCENARIO --folder" in " ".join(capsys.readouterr().err.split())

@@ -24,7 +24,7 @@ from fedsim.runtime.build import prepare
 from fedsim.runtime.inputs import OF_OTHER_RANKS, built_inputs
 from fedsim.runtime.object_cache import trim
 from fedsim.scenario.custom_code import code_in
-from fedsim.study.changes import needs_problem
+from fedsim.study.continuing.changes import needs_problem
 from fedsim.study.execution.pending import write_pending_run
 from fedsim.study.plan import say
 from fedsim.study.rank_agreement import on_root

@@ -25,10 +25,8 @@ from fedsim.runtime.build import prepare
 from fedsim.runtime.inputs import built_inputs
 from fedsim.runtime.object_cache import trim
 from fedsim.scenario.custom_code import code_in
-from fedsim.study.earlier_versions import other_version
-from fedsim.study.execution.pending import hint_on_accepting
-from fedsim.study.folder import refuse_unwritable, usable_folder
-from fedsim.study.marks import (
+from fedsim.study.continuing.earlier_versions import other_version
+from fedsim.study.continuing.marks import (
     KEPT_SECTIONS,
     OTHER_WEIGHTS,
     Mark,
@@ -37,6 +35,8 @@ from fedsim.study.marks import (
     hash_without_objects,
     read_marks,
 )
+from fedsim.study.execution.pending import hint_on_accepting
+from fedsim.study.folder import refuse_unwritable, usable_folder
 from fedsim.study.plan import say
 from fedsim.study.rank_agreement import on_root
 from fedsim.system import processes
