@@ -18,7 +18,7 @@ from fedsim.data.names_of_parts import inputs_of, names_only, refuse_other_names
 from fedsim.data.node_partition import OWN_SETS, HeldLists
 from fedsim.data.node_tables import encode_tables, joined
 from fedsim.data.notes import under
-from fedsim.data.readers.arrow import frame_columns
+from fedsim.data.readers.arrow import category_columns, frame_columns
 from fedsim.data.reading import is_pair
 from fedsim.data.records import Data
 from fedsim.data.splits import SPLITS, joined_client_data, splits_of
@@ -127,7 +127,9 @@ def _of_tables(holding: Holding, clients: Sequence[Splits], common: Splits, labe
     labels = [table.get(label, np.empty(0, object)) for table in tables]  # `encode_tables` reports an unknown label.
     examples = holding.of_all(np.unique(cells)[:3] if cells.dtype.kind in "fiu" else cells[:0] for cells in labels)
     task = task_of_column(np.concatenate(examples))
-    data, template = encode_tables(holding, tables, label, NAME, task=task, missing=missing)
+    of_nodes = holding.of_all(category_columns(splits["train"]) for splits in clients)
+    codes = [*{str(key): None for keys in of_nodes for key in keys if key != label}] or None
+    data, template = encode_tables(holding, tables, label, NAME, task=task, missing=missing, categorical=codes)
 
     def encode(table: Any) -> Data:
         return like_training.table(columns_of(table), template, NAME, (), missing)

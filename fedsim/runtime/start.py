@@ -17,6 +17,11 @@ if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
     from fedsim.scenario.scenario import Scenario
 
+_OF_TABLE = (
+    ". A start refers to the prepared columns of a table and to its intercept, as result.model() does. For the raw"
+    " columns, set data.bias: false, or else data.normalise: none and data.drop_redundant: false"
+)
+
 
 def start_rows(scenario: Scenario, problem: Problem, layout: Layout) -> torch.Tensor:
     """Return the starting points `[rows, dim]` by the scenario's `start` section. A common point is stored once.
@@ -93,7 +98,9 @@ def _given_start(scenario: Scenario, problem: Problem, layout: Layout) -> torch.
         return repeated(torch.from_numpy(array)[None].to(problem.dtype), layout.rows)
     if array.shape == (layout.n, problem.dim):
         return torch.from_numpy(np.ascontiguousarray(array[layout.nodes])).to(problem.dtype)
+    defaults = scenario.problem_defaults
+    is_prepared = defaults.get("data.bias") or defaults.get("data.normalise") == "auto"
     raise InputError(
         f"start.value: got the shape {array.shape}. Use [{problem.dim}], or [{layout.n}, "
-        f"{problem.dim}] with one row for each node"
+        f"{problem.dim}] with one row for each node{_OF_TABLE if is_prepared else ''}"
     )
