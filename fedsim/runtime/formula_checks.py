@@ -16,6 +16,7 @@ from torch.overrides import TorchFunctionMode
 from fedsim.api.problem import Minibatch, Nodes, Problem
 from fedsim.errors import InputError
 from fedsim.problems.formula import TILES_DIFFER, Formula, formulas_of
+from fedsim.problems.trial_points import trial_points, trial_segments
 from fedsim.system.debuggers import unseen
 from fedsim.system.generators import seeded
 from fedsim.system.moment import Moment
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 WATCHED_NODES = 7
 COMPARED_NODES = 1024
 TOLERANCE = 1e-5  # Arithmetic on the node may have the precision of float32.
+_COARSE_STEP = 1e-3
 _CONVERSIONS = {"__float__": "float() or math"}
 _CONVERSIONS |= {name: f".{name}()" for name in ("item", "tolist", "new_tensor")}
 _CONVERSIONS |= {name: f"torch.{name}([...])" for name in ("tensor", "as_tensor", "asarray")}
@@ -42,7 +44,7 @@ def settle_tiles(problem: Problem, layout: Layout) -> None:
         if formula not in TILES_DIFFER:
             TILES_DIFFER[formula] = False
             with unseen(), seeded(0), suppress(Exception):
-                TILES_DIFFER[formula] = _tiles_differ(formula, layout.nodes[layout.nodes < COMPARED_NODES])
+                TILES_DIFFER[formula] = _tiles_differ(problem, formula, layout.nodes[layout.nodes < COMPARED_NODES])
         TILES_DIFFER[formula] = any(layout.transport.gather_objects(TILES_DIFFER[formula]))
 
 
@@ -68,7 +70,7 @@ def refuse_cut_gradient(problem: Problem, layout: Layout, models: Models | None 
             (node, x + sign * offset / 50) for node, x in zip(layout.nodes, centres, strict=True) for sign in (1, -1)
         )
     with unseen(), seeded(0), warnings.catch_warnings(action="ignore"):
-        cuts = (_cut_of(formula, np.array([node]), x, direction) for node, x in points for formula in formulas)
+        cuts = (_cut_of(problem, formula, np.array([node]), x, direction) for node, x in points for formula in formulas)
         own_cut = next(filter(None, cuts), "")
     if cut := max(layout.transport.gather_objects(own_cut)):
         error = InputError(
@@ -80,8 +82,10 @@ def refuse_cut_gradient(problem: Problem, layout: Layout, models: Models | None 
         raise error
 
 
-def _cut_of(formula: Formula, node: Nodes, x: torch.Tensor, direction: torch.Tensor) -> str:
+def _cut_of(problem: Problem, formula: Formula, node: Nodes, x: torch.Tensor, direction: torch.Tensor) -> str:
     """Return the conversions of a formula at x `[1, dim]`, if differences prove that they cut its gradient."""
+    x, offset = trial_segments(problem, trial_points(problem, x, node), _COARSE_STEP * direction, node)
+    direction = offset / _COARSE_STEP
     # Such a formula may have too many records for a gradient of all.
     batch = Minibatch(np.zeros((1, 1), np.int64), np.ones((1, 1))) if "batch" in formula._keywords else None
 
@@ -98,7 +102,7 @@ def _cut_of(formula: Formula, node: Nodes, x: torch.Tensor, direction: torch.Ten
         rounding = 1e-10 * abs(value(0.0, at_x))
         if not at_x.names:
             return ""
-        coarse, fine = slope(1e-3), slope(1e-4)
+        coarse, fine = slope(_COARSE_STEP), slope(1e-4)
         # The two differences show their own error, also at a kink or in float32.
         tolerance = 10 * abs(fine - coarse) + TOLERANCE * abs(fine) + rounding
         with Moment(round=1):
@@ -136,9 +140,10 @@ def _needs_gradient(data: Any) -> bool:
     return any(map(_needs_gradient, data)) if isinstance(data, list | tuple) else getattr(data, "requires_grad", False)
 
 
-def _tiles_differ(formula: Formula, nodes: Nodes) -> bool:
+def _tiles_differ(problem: Problem, formula: Formula, nodes: Nodes) -> bool:
     """Return whether the loss of one of these nodes in a tile differs from that of a plain call."""
     x = torch.from_numpy(np.random.default_rng(0).uniform(0.1, 0.9, formula.dim))  # This suits logarithms and roots.
+    x = trial_points(problem, x[None], nodes[:1])[0]
     moment = Moment(round=1)  # All of its calls get the same draws.
     with moment:
         in_tiles = formula.loss(x[None], nodes).numpy()
