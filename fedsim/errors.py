@@ -67,6 +67,10 @@ class Unavailable(InputError):
     """The scenario is valid, but this machine lacks something that it needs, such as a GPU or an unchanged file."""
 
 
+class Unsound(InputError):
+    """The result would be wrong, or would leak. Unlike other new errors, this one also stops a run that has started."""
+
+
 class AmbiguousLabels(InputError):
     """The labels are a few whole numbers, which can be classes or amounts."""
 

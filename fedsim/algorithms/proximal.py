@@ -17,7 +17,7 @@ import torch
 from fedsim.algorithms.optimisers import SGD, Adam, Moments, Muon
 from fedsim.api.algorithm import Oracle
 from fedsim.api.problem import Problem
-from fedsim.errors import InputError
+from fedsim.errors import Unsound
 
 
 def prox_after(
@@ -41,7 +41,7 @@ def refuse_other_minimiser(optimiser: SGD | Adam | Muon, eta: float, problem: Pr
         return
     if not is_common and isinstance(optimiser, Adam | Muon) and not problem._has_node_terms:
         obstacle += ", or dproxsgt"
-    raise InputError(f"algorithm.optimiser: the run would miss the minimiser with the composite term, since {obstacle}")
+    raise Unsound(f"algorithm.optimiser: the run would miss the minimiser with the composite term, since {obstacle}")
 
 
 def _obstacle(optimiser: SGD | Adam | Muon, eta: float, is_common: bool) -> str | None:

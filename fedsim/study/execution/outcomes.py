@@ -12,6 +12,8 @@ from pathlib import Path
 
 from fedsim.errors import Diverged, FedsimError, InputError, Unavailable, own_line
 from fedsim.results.folder import RunFolder
+from fedsim.results.result import STUDY, TUNING, StudyResult
+from fedsim.results.versions import has_started
 from fedsim.scenario.validate import TOO_LARGE_PHRASES
 
 MACHINE_ERRORS = (OSError, MemoryError, ImportError, Unavailable)
@@ -49,13 +51,15 @@ def note_failure(folder: Path, error: Exception) -> None:
     facts = files.read_run()
     is_unexpected = not isinstance(error, FedsimError)
     error_text = f"{type(error).__name__}: {error}" if is_unexpected else str(error)
+    # A run that fails after its start writes the status "failed" itself.
+    was_refused = isinstance(error, InputError) and (facts["status"] != "failed" or facts.get("refused", False))
     if is_machine_fault(error):
         # With this status, a later command continues the run.
         facts |= {"status": "interrupted", "error": error_text}
+    elif was_refused and not _is_in_sweep(folder):
+        # The run proceeds once the cause is corrected.
+        facts |= {"status": "interrupted" if has_started(facts) else "waiting", "error": error_text, "refused": False}
     else:
-        # A run that fails after its start writes the status "failed" itself. With any other status, it never started.
-        never_started = facts["status"] != "failed"
-        was_refused = isinstance(error, InputError) and never_started
         # The machine is not to blame, so the study accepts the failure as the result of this run (`is_result`).
         facts |= {"status": "failed", "error": error_text, "is_result": True, "refused": was_refused}
         if not (was_refused or isinstance(error, Diverged)):
@@ -63,6 +67,13 @@ def note_failure(folder: Path, error: Exception) -> None:
     if is_unexpected:
         facts["traceback"] = traceback.format_exception(error)
     files.write_run(facts)
+
+
+def _is_in_sweep(folder: Path) -> bool:
+    """Return whether a run belongs to a sweep, which must end without a refused cell. Its next command tries again."""
+    return folder.parent.name == TUNING or (
+        (folder.parent / STUDY).exists() and "sweep" in StudyResult(folder.parent).facts
+    )
 
 
 def facts_of_exception(error: Exception) -> dict[str, str]:
