@@ -11,9 +11,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.results.inputs import OF_OBJECTS, Inputs, differing, is_acceptable, is_probed, kind_of, of_kind
+from fedsim.results.inputs import OF_OBJECTS, Inputs, differing, have_probes, is_acceptable, is_probed, kind_of, of_kind
+from fedsim.results.versions import has_started
 from fedsim.runtime.build import prepare
-from fedsim.runtime.inputs import built_inputs
+from fedsim.runtime.inputs import built_inputs, without_chance
 from fedsim.runtime.run_json import topology_facts
 from fedsim.runtime.solutions import with_stored_solutions
 from fedsim.scenario.provided_objects import remember_changes
@@ -32,8 +33,8 @@ _SIZES = {"topology": ("n", "edges", "nodes"), "problem": ("dim", "model", "part
 def needs_problem(facts: Mapping[str, Any]) -> bool:
     """Return whether a run has started with inputs that only its built problem shows."""
     inputs = facts["inputs"]
-    has_parts = inputs.get("probe") or of_kind(inputs, "frozen", "node_file")
-    return "topology" in facts and bool(facts.get("objects") or has_parts)
+    has_parts = inputs.get("probe") or of_kind(inputs, "frozen", "node_file", "returned", "program")
+    return has_started(facts) and bool(facts.get("objects") or has_parts)
 
 
 def continued(run: Result, scenario: Scenario, folder: Path, cache: dict[str, Any], accepts_changes: bool) -> Scenario:
@@ -55,9 +56,12 @@ def continued(run: Result, scenario: Scenario, folder: Path, cache: dict[str, An
 
     parts = on_root(accepted_parts)  # A changed file may not even be readable, so this comes before the problem.
     if needs_problem(run.facts):
-        p = prepare(with_stored_solutions(scenario, folder), cache)
+        solved = with_stored_solutions(scenario, folder)
+        p = prepare(solved, cache)
         sizes = _sizes_in({"topology": topology_facts(p), "problem": {"dim": p.problem.dim, **p.problem.facts()}})
         before, now = {**before, **_sizes_in(run.facts)}, {**now, **sizes, **built_inputs(p)}
+        if on_root(lambda: "returned" in map(kind_of, differing(before, now))):
+            now = without_chance(now, solved)
         parts = on_root(accepted_parts)
     if unknown := _unknown_parts(scenario, before, now):
         say("note", f"{folder}: these parts cannot be compared, and count as unchanged: {', '.join(unknown)}")
@@ -83,7 +87,7 @@ def _sizes_in(facts: Mapping[str, Any]) -> dict[str, Any]:
 
 def _unknown_parts(scenario: Scenario, before: Inputs, now: Inputs) -> list[str]:
     """Name the objects for which neither a whole hash nor the probe vouches."""
-    has_probe = before.get("probe") and now.get("probe")
+    has_probe = have_probes(before, now)
     unknown = []
     for key, given in scenario.script_objects.items():
         has_hash = any(kind_of(part) in OF_OBJECTS and part.split()[1].startswith(key) for part in now)

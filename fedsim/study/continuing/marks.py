@@ -22,7 +22,7 @@ from fedsim.results.folder import MARKS, RUN, RunFolder, from_json, to_json, wri
 from fedsim.results.inputs import Inputs, differing, has_other_start, kind_of
 from fedsim.results.ownership import saved_scenario
 from fedsim.results.result import STUDY, Result, load
-from fedsim.results.versions import version_of
+from fedsim.results.versions import has_started, version_of
 from fedsim.scenario.custom_code import with_stored_names, without_hashes
 from fedsim.scenario.provided_objects import WEIGHTS
 from fedsim.study.execution.pending import present_inputs
@@ -158,7 +158,7 @@ def changes_of_runs(root: Path, study: Study, built: Mapping[str, Inputs]) -> li
 def _changes_of_run(stored: Result, run: Scenario, built: Inputs) -> list[str]:
     before, now = stored.facts["inputs"], present_inputs(stored, run)
     # A run of another version may keep rules by which its problem is built, so it compares that when it continues.
-    is_of_this_version = version_of(stored.facts) == __version__ or "topology" not in stored.facts
+    is_of_this_version = version_of(stored.facts) == __version__ or not has_started(stored.facts)
     parts = differing(before, {**now, **built} if is_of_this_version else now)
     parts += [OTHER_WEIGHTS] * has_other_start(before, built)
     sections = _changed_sections(stored._saved_settings, run)

@@ -10,6 +10,7 @@ The marks only preselect folders. The inputs of their runs decide, as `results/i
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -22,7 +23,7 @@ from fedsim.results.inputs import Inputs, differing, in_words, is_acceptable, ki
 from fedsim.results.ownership import adopt, refuse_unsafe_folder
 from fedsim.results.result import Result, StudyResult, load
 from fedsim.runtime.build import prepare
-from fedsim.runtime.inputs import built_inputs
+from fedsim.runtime.inputs import built_inputs, without_chance
 from fedsim.runtime.object_cache import trim
 from fedsim.scenario.custom_code import code_in
 from fedsim.study.continuing.earlier_versions import other_version
@@ -136,18 +137,32 @@ class Call:
         has_sign = self._is_requeued or any(start != FIRST for start in starts.values())
         if not has_sign:
             return None
-        if study is not None and not study.is_sweep and on_root(lambda: self._has_candidate(study)):
-            for run in {run.variant: run for run in reversed(study.runs)}.values():
-                if "problem" in run.objects or code_in({"problem": run.problem}):
-                    trim(self.cache)
-                    self._built[run.folder] = built_inputs(prepare(replace(run, has_started=True), self.cache))
+        if study is not None and not study.is_sweep and on_root(lambda: any(self._candidates(study))):
+            self._build_problems(study)
         return on_root(lambda: self._take_earlier(study))
 
-    def _has_candidate(self, study: Study) -> bool:
-        """Return whether the choice of a folder depends on the built problems, which need all ranks."""
+    def _candidates(self, study: Study) -> Iterator[Marked]:
+        """Yield the folders whose choice depends on the built problems, which need all ranks."""
         if self._is_requeued and self._folder:
-            return Marked(self._folder, self._new_mark(study)).has_begun
-        return any(self._may_be_same(marked.mark, study) and marked.has_begun for marked in self._own_marks())
+            marks = [Marked(self._folder, self._new_mark(study))]
+        else:
+            marks = (marked for marked in self._own_marks() if self._may_be_same(marked.mark, study))
+        return (marked for marked in marks if marked.has_begun)
+
+    def _build_problems(self, study: Study) -> None:
+        """Find the inputs that only the custom problems of the variants show."""
+        first_runs = {run.variant: replace(run, has_started=True) for run in reversed(study.runs)}.values()
+        runs = [run for run in first_runs if "problem" in run.objects or code_in({"problem": run.problem})]
+        for run in runs:
+            trim(self.cache)
+            self._built[run.folder] = built_inputs(prepare(run, self.cache))
+
+        def has_other_hash() -> bool:
+            changes = (self._changes_in_folder(marked.root, study) for marked in self._candidates(study))
+            return any("returned" in map(kind_of, parts) for parts in changes)
+
+        if any(of_kind(built, "returned") for built in self._built.values()) and on_root(has_other_hash):
+            self._built = {run.folder: without_chance(self._built[run.folder], run) for run in runs}
 
     def mark(self, root: Path, study: Study) -> None:
         """Mark a folder in which this call starts. Only sweeps share their folder with other calls."""
