@@ -23,6 +23,7 @@ prepare()
 
 from search.explore import compare_processes, explore  # noqa: E402
 from search.properties import SEEN  # noqa: E402
+from search.tables import check_table  # noqa: E402
 from support.cases import with_each_proof_once  # noqa: E402
 
 JOB = 50  # scenarios that share one job of several processes
@@ -33,6 +34,7 @@ def main():
     parser.add_argument("--first", type=int, default=random.randrange(10**9), help="default: a new one")
     parser.add_argument("--count", type=int, help="default: until Ctrl-C")
     parser.add_argument("--mpi", type=int, default=10, help="one in N scenarios also runs under mpirun (0: none)")
+    parser.add_argument("--tables", action="store_true", help="only tables, and otherwise one for 11 scenarios")
     options = parser.parse_args()
     warnings.simplefilter("error")
     gc.set_threshold(50_000, 20, 100)
@@ -56,7 +58,11 @@ def main():
 
     with suppress(KeyboardInterrupt, Stopped), with_each_proof_once():
         for number in itertools.islice(itertools.count(options.first), options.count):
-            outcome = attempt(f"scenario {number}", explore, number, options.count == 1)
+            # The step is coprime to the number of models, which take turns.
+            if options.tables or number % 11 == 0:
+                attempt(f"table {number}", check_table, number)
+                SEEN["tables"] += 1
+            outcome = None if options.tables else attempt(f"scenario {number}", explore, number, options.count == 1)
             SEEN["run"] += 1
             # If a scenario has not finished, the next one takes its place in the job.
             if outcome and options.mpi and (SEEN["in several processes"] + len(waiting)) * options.mpi < SEEN["run"]:
@@ -77,7 +83,7 @@ def main():
 
 def summary():
     outcomes = "finished", "rejected", "diverged"
-    outcomes += "stacked", "extended", "timed again", "at a limit", "in several processes", "faults"
+    outcomes += "stacked", "extended", "timed again", "at a limit", "in several processes", "tables", "faults"
     return f"{SEEN['run']} scenarios were run: {', '.join(f'{SEEN[name]} {name}' for name in outcomes)}."
 
 
