@@ -61,6 +61,7 @@ class ZORankSGD(SyncAlgorithm):
     """
 
     kind: ClassVar[str] = "zo_rank_sgd"
+    applies_weights: ClassVar[bool] = False
     paper: ClassVar[str] = "Tang, Rybin & Chang, ICLR 2024"
     provenance: ClassVar[Provenance] = "reconstruction"
     needs: ClassVar[tuple[str, ...]] = ("common start", "no local layers", "no statistics")

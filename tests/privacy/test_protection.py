@@ -197,7 +197,7 @@ def test_sites_may_drop_rows_unless_a_random_split_follows(ending):
         np.savez(f"{node}.npz", X=features, y=Y)
     problem = {
         "kind": "logistic",
-        "data": {"kind": ending, "file": f"{{node}}.{ending}", "label": "y", "missing": "drop"},
+        "data": {"kind": ending, "file": f"{{node}}.{ending}", "label": "y", "missing": "drop", "normalise": "none"},
     }
     assert fedsim.run(RUN, problem=problem).facts["protects"]
     split = problem | {"partition": {"kind": "node", "held_out": 0.2}}
@@ -273,7 +273,8 @@ def test_a_search_does_not_start_from_a_constant_of_the_records():
 
     def first_cell(**cells):
         patients(**cells).to_csv("t.csv", index=False)
-        scenario = on({"ranges": {"ward": RANGES["ward"]}}) | {"algorithm": {"kind": "dp_gd", "clip_grad": 1.0}}
+        scenario = on({"ranges": {"ward": RANGES["ward"]}, "normalise": "none"})
+        scenario |= {"algorithm": {"kind": "dp_gd", "clip_grad": 1.0}}
         study = fedsim.run(scenario, baselines=[], select={"metric": "loss", "trials": 1})
         return study.tuning.runs[0].facts["cell"]
 

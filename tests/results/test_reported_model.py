@@ -167,7 +167,8 @@ def on_table(kind):
     """Return a run of a method's golden case on the table, if possible with a network, or None if it refuses it."""
     cases = (case[0] if isinstance(case, list) else case for case in CASES.values())
     case = next(case for case in cases if case["algorithm"]["kind"] == kind)
-    table = {"data": FILES, "partition": {"kind": "iid", "held_out": 0.3}}
+    data = FILES | {"normalise": "none"} if "privacy" in case else FILES
+    table = {"data": data, "partition": {"kind": "iid", "held_out": 0.3}}
     network = case["problem"] if case["problem"]["kind"] == "module" else {"kind": "module", "hidden": [4]}
     linear = {"kind": "logistic", "l2": 0.1}
     # The reference averages over all nodes, whereas a run leaves out Byzantine ones.

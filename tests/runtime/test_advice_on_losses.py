@@ -91,28 +91,40 @@ def test_the_error_on_an_exposure_leads_to_the_fit_of_scikit_learn():
     ],
 )
 def test_a_note_relates_the_delta_of_huber_to_the_labels(delta, data, sections, finding):
-    """Only the default gets a new value, and a private run reads no label."""
+    """A private run reads no label."""
     p = prepared_run(scenario({"kind": "huber", "delta": delta}, WAGES, data) | sections)
     notes = [note for note in notes_at_start(p) if note.startswith("problem.loss.delta")]
     assert [finding in note for note in notes] == ([True] if finding else [])
-    advised = pytest.approx(median_abs_deviation(WAGES), rel=0.03) if delta == 1 else None
-    assert overrides_of(findings_at_start(p)).get("problem.loss.delta") == advised
 
 
-def test_the_advice_on_raw_wages_with_typing_errors_gives_a_robust_fit():
-    """Outliers do not raise the advised delta, and a suitable delta gets no note."""
+def delta_of(sections):
+    return prepared_run(sections).problem.facts()["loss"]["delta"]
+
+
+@pytest.mark.parametrize("loss", ["huber", {"kind": "huber"}])
+def test_the_default_delta_follows_the_labels_of_a_table_but_not_of_arrays(loss):
+    """Arrays keep the formula as written, unless they ask for auto."""
+    spread = pytest.approx(median_abs_deviation(WAGES), rel=0.01)
+    sections = scenario(loss, WAGES)
+    problem = {"kind": "linear", "loss": loss, "data": (X, WAGES)}
+    assert delta_of(sections) == spread
+    assert delta_of(sections | {"problem": problem | {"data": (pd.DataFrame(X), WAGES)}}) == spread
+    assert delta_of(sections | {"problem": problem}) == 1
+    assert delta_of(sections | {"problem": problem | {"loss": {"kind": "huber", "delta": "auto"}}}) == spread
+
+
+def test_the_default_on_raw_wages_with_typing_errors_gives_a_robust_fit():
+    """Outliers do not raise delta, and it gets no note."""
     rng = np.random.default_rng(1)
     features = np.c_[rng.integers(8, 20, 1200), rng.uniform(0, 40, 1200)]
     wages = 12000 + features @ [2500, 600] + 6000 * rng.standard_t(1.8, 1200)
     wages[::50] *= 100
     sections = scenario("huber", wages, features=features) | {"algorithm": {"kind": "nids"}}
     del sections["problem"]["data"]["bias"], sections["problem"]["data"]["normalise"]
-    advice = overrides_of(findings_at_start(prepared_run(sections)))
-    delta = advice.pop("problem.loss.delta")
+    delta = delta_of(sections)
     assert delta == pytest.approx(median_abs_deviation(wages), rel=0.05)
-    assert not advice
+    assert not overrides_of(findings_at_start(prepared_run(sections)))
 
-    sections = scenario({"kind": "huber", "delta": delta}, wages, features=features) | {"algorithm": {"kind": "nids"}}
     result = fedsim.run(sections | {"schedule": {"horizon": 200}})
     reference = least_squares(
         lambda b: features @ b[:2] + b[2] - wages, [2500, 600, 12000], loss="huber", f_scale=delta
@@ -125,8 +137,7 @@ def test_the_advice_on_raw_wages_with_typing_errors_gives_a_robust_fit():
 def test_labels_that_are_mostly_equal_have_a_spread(usual):
     """Their median deviation is 0, which is no delta."""
     labels = usual + 40 * WAGES * (X[:, 1] > 0.5)
-    advice = overrides_of(findings_at_start(prepared_run(scenario("huber", labels))))
-    assert advice["problem.loss.delta"] == pytest.approx(np.abs(labels - usual).mean(), rel=0.05)
+    assert delta_of(scenario("huber", labels)) == pytest.approx(np.abs(labels - usual).mean(), rel=0.05)
 
 
 def test_without_L_the_private_advice_explains_the_radius_and_gives_none():

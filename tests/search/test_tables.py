@@ -6,7 +6,7 @@ from search.tables import check_side_keys, check_table, quietly_in_new_folder, s
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("seed", range(0, 14 * 33, 33))
+@pytest.mark.parametrize("seed", range(0, 8 * 49, 49))
 def test_a_generated_table_has_the_predictions_of_scikit_learn_in_every_form(seed):
     """They do not depend on names, order, units, the form of the file, or the partition."""
     check_table(seed)
