@@ -270,7 +270,7 @@ def by_scikit_learn(table):
     columns = ColumnTransformer([("numbers", SimpleImputer(), numbers), ("text", one_hot, table.categories)])
     Z = make_pipeline(columns.set_params(sparse_threshold=0), StandardScaler()).fit(X[:n]).transform(X)
     if is_classifier(table):
-        model = linear_model.LogisticRegression(C=1 / (n * l2), solver="newton-cg", tol=1e-10, max_iter=500)
+        model = linear_model.LogisticRegression(alpha=n * l2, solver="newton-cg", tol=1e-10, max_iter=500)
         return model.fit(Z[:n], y).predict_proba(Z), {}
     if table.model == "poisson":
         return linear_model.PoissonRegressor(alpha=l2, solver="newton-cholesky", tol=1e-11).fit(Z[:n], y).predict(Z), {}
