@@ -83,7 +83,7 @@ class RunError(FedsimError):
     """The run has started and then failed (exit code 1).
 
     Attributes:
-        result: if runs have diverged, or the other runs of a study have ended, the observations so far, as
+        result: if runs have diverged or given up, or the other runs of a study have ended, the observations so far, as
             `fedsim.load` returns them. They can be plotted.
     """
 
@@ -94,7 +94,11 @@ class BrokenRule(RunError):
     """A custom algorithm has broken a rule, so that its result would depend on the blocks or on the processes."""
 
 
-class Diverged(RunError):
+class Unsuccessful(RunError):
+    """The method fails on its problem. This is a result, which another attempt would repeat."""
+
+
+class Diverged(Unsuccessful):
     """The run diverges: its state is not finite, or far worse than its start. The message says when that began.
 
     Attributes:

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from fedsim.errors import Diverged, FedsimError, InputError, RunError, folder_of, printable, shell_word
+from fedsim.errors import FedsimError, InputError, RunError, Unsuccessful, folder_of, printable, shell_word
 from fedsim.results.advice import command
 from fedsim.results.folder import RUN, continuation, to_json
 
@@ -67,7 +67,7 @@ def advised_lines(arguments: Sequence[str], advice: Mapping[str, Any]) -> list[s
 def results_folder_hint(error: BaseException) -> str:
     """Return the lines to append to an error message, which say where the run's results are and what to do next.
 
-    For a diverged run, they have the folder and the command for a report. For another failure or an interruption, they
+    For an unsuccessful run, they have the folder and the command for a report. For another failure or an interruption, they
     have the folder and the command to resume. The text is empty for bad input, if no run was written, and if the
     result has been printed with these lines.
     """
@@ -76,7 +76,7 @@ def results_folder_hint(error: BaseException) -> str:
         return ""
     if vars(error).get("has_printed_result"):
         return ""
-    if isinstance(error, Diverged):
+    if isinstance(error, Unsuccessful):
         return f"\nsaved    {folder}\nreport   fedsim report {shell_word(folder)}"
     resume_hint = continuation(Path(folder))
     if not resume_hint:  # The folder contains no run or study.

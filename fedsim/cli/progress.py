@@ -15,6 +15,7 @@ from fedsim.cli.compilation import compilation_explained, write_to_stderr
 from fedsim.cli.job import is_rank_zero
 from fedsim.columns import column_of
 from fedsim.errors import printable, shell_word
+from fedsim.results.ending import CONVERGENCE_ERROR
 from fedsim.system.debuggers import before_debugging
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ class _RunDisplay:
         if name not in self._task_of_run:
             self._task_of_run[name] = self.bar.add_task(name, total=total, facts="")
         is_sweep = "failed" in row
-        facts = _ended_runs_text(now, horizon, row) if is_sweep else _observation_text(now, row)
+        facts = _ended_runs_text(now, horizon, row) if is_sweep else _observation_text(now, horizon, row)
         self.bar.update(self._task_of_run[name], completed=now, total=total, facts=facts)
 
 
@@ -184,7 +185,7 @@ class _Log:
         name, now, total, row = self._latest
         if "failed" not in row:
             share = f" ({now / total:.0%})" if 0 < total < math.inf else ""
-            return f"{name}{share}: {_observation_text(now, row)}"
+            return f"{name}{share}: {_observation_text(now, total, row)}"
         start_time, n_ended_at_start = self._first
         seconds_left = (time.perf_counter() - start_time) * (total - now) / max(now - n_ended_at_start, 1)
         return f"{_ended_runs_text(now, total, row)}; about {seconds_left:.0f} s left{_best_values_text(row)}"
@@ -202,7 +203,7 @@ def _ended_runs_text(n_ended: float, n_runs: float, status: dict[str, Any]) -> s
     return f"{n_ended:.0f} of {n_runs:.0f} runs ended{failed}"
 
 
-def _observation_text(now: float, row: dict[str, Any]) -> str:
+def _observation_text(now: float, end: float, row: dict[str, Any]) -> str:
     """Return the virtual time `now`, and the speed and the metrics in the observation `row`, as text.
 
     The speed uses the wall time that the run itself has recorded. So it is also right for a run in another process, and
@@ -215,4 +216,5 @@ def _observation_text(now: float, row: dict[str, Any]) -> str:
         speed = ""
     values = {name: v for name, v in row.items() if isinstance(v, float) and column_of(name).kind == "metric"}
     metrics = [f"{name} {value:.2e}" for name, value in values.items()]
-    return f"t={now:g}{speed}  {'  '.join(metrics[:MAX_METRICS])}"
+    estimate = f" of about {float(f'{end:.2g}'):,.0f}" if CONVERGENCE_ERROR in row and end < math.inf else ""
+    return f"t={now:g}{estimate}{speed}  {'  '.join(metrics[:MAX_METRICS])}"

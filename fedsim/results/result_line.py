@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.columns import column_of, score_in, with_guarantee_kept
+from fedsim.results.ending import CONVERGENCE_ERROR
 from fedsim.results.folder import PREPARATION
 from fedsim.system.memory import in_units
 
@@ -39,6 +40,21 @@ def course_of(run: Any, name: str) -> str:
         score = as_text(name, factor * constant)
         text += f"; {rival} gives {score}" if is_better else f", which is no better than {rival} ({score})"
     return text
+
+
+def verdicts_of(run: Any) -> list[str]:
+    """Return whether a finished run without a horizon has converged, and the goals of `stop` that it has missed."""
+    if run.outcome != "finished":
+        return []
+    cause, verdicts = run.ending.cause, []
+    if cause == "converged":
+        clock = "round" if run.has("round") else "time"
+        verdicts.append(f"converged after {with_unit(clock, run.last(clock))}")
+    elif run.has(CONVERGENCE_ERROR):
+        verdicts.append(f"stopped at {run.ending}, before convergence")
+    stop = run.settings.get("stop") or {}
+    goals = [name for name in stop if run.has(name) and column_of(name).kind == "metric" and cause != "goal"]
+    return verdicts + [f"missed the goal {stop[name]:g}: {name} is {as_text(name, run.last(name))}" for name in goals]
 
 
 def _units_of(metric: str, fitted: Any) -> tuple[float, str]:

@@ -87,8 +87,8 @@ def broke_off(run: Result) -> bool:
 
 
 def note_on_errors(runs: Sequence[Result]) -> str:
-    """Return a note on the runs that an error other than divergence has ended, or an empty text."""
-    failed = [run for run in runs if run.status == "failed" and run.outcome != "diverged"]
+    """Return a note on the runs that an exception or invalid input has ended, or an empty text."""
+    failed = [run for run in runs if run.status == "failed" and not run.ending.is_unsuccessful]
     if not failed:
         return ""
     return f"{len(failed)} of {len(runs)} runs have failed. The first error is: {failed[0].facts.get('error')}"

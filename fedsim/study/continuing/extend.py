@@ -74,6 +74,8 @@ def longer_scenario(
         raise InputError(f"{others[0]}: a resumed run can only change {HORIZON}. Start a new run with this value")
     new = replace(changed_scenario(run, {**objects, **overrides}), in_given=old.in_given, named=old.named)
     continued = replace(new.with_rules_of(run.facts), sources=old.sources, accepted_changes=old.accepted_changes)
+    if "spacing" not in old.record and "horizon" not in old.schedule:
+        raise InputError(f"{run.folder}: a run without a horizon cannot be extended. {NEW_RUN_ADVICE}")
     if "spacing" in old.record:
         raise InputError(
             f"{run.folder}: a run with select.budget or record.spacing cannot be extended. {NEW_RUN_ADVICE}"
