@@ -360,6 +360,8 @@ def read(p: Prepared, changing: bool = False) -> Case:
             "certify: mu is only an estimate, because the penalty leaves out the intercept. Use an l2 term with"
             " problem.penalise_bias: true"
         )
+    if getattr(p.algorithm, "_has_nu_of_mean", False):
+        raise Unsupported("certify: nu follows from the mean objective, which has no proof. Set algorithm.nu: theorem4")
     if p.algorithm.varying:
         steps = ", ".join(p.algorithm.varying)
         raise Unsupported(f"certify: algorithm.{steps} changes during the run. Give one number")

@@ -67,8 +67,8 @@ def advised_lines(arguments: Sequence[str], advice: Mapping[str, Any]) -> list[s
 def results_folder_hint(error: BaseException) -> str:
     """Return the lines to append to an error message, which say where the run's results are and what to do next.
 
-    For an unsuccessful run, they have the folder and the command for a report. For another failure or an interruption, they
-    have the folder and the command to resume. The text is empty for bad input, if no run was written, and if the
+    For an unsuccessful run, they have the folder and the command for a report. For another failure or an interruption,
+    they have the folder and the command to resume. The text is empty for bad input, if no run was written, and if the
     result has been printed with these lines.
     """
     folder = folder_of(error)

@@ -11,7 +11,7 @@ topology: {kind: ring, n: 8}
 problem:
   kind: quadratic
   centres: [[3, -1], [0, 2], [1, 4], [-2, 1], [2, 0], [4, -2], [-1, 3], [1, 1]]
-algorithm: {kind: dadao}
+algorithm: {kind: dadao, init: theorem4, nu: theorem4}
 report:
   problem.curvatures:
     condition 10: [[1, 0.1], [1, 0.1], [1, 0.1], [1, 0.1], [1, 0.1], [1, 0.1], [1, 0.1], [1, 0.1]]

@@ -11,7 +11,7 @@ data_seed: 0
 topology: {kind: star, n: 20}
 problem: {kind: logistic, l2: 1.0, data: {kind: dadao_classification}}
 start: {kind: normal}
-algorithm: {kind: dadao}
+algorithm: {kind: dadao, nu: theorem4}
 schedule: {horizon: 320}
 record: {every: 1.0, metrics: [distance], output: lazy}
 variants:

@@ -11,7 +11,7 @@ seed: 0
 topology: {kind: path, n: 150}
 problem: {kind: least_squares, data: {kind: dadao_regression, dim: 2}}
 start: {kind: normal}
-algorithm: {kind: dadao}
+algorithm: {kind: dadao, nu: theorem4}
 schedule: {horizon: 250}
 record: {every: 5.0, metrics: [distance]}
 stop: {distance: 1.0e-9}

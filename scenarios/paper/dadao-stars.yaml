@@ -10,7 +10,7 @@ seed: 0
 topology: {kind: star, n: 10}
 problem: {kind: least_squares, data: {kind: dadao_regression, dim: 2}}
 start: {kind: normal}
-algorithm: {kind: dadao}
+algorithm: {kind: dadao, nu: theorem4}
 schedule: {horizon: 320}
 record: {every: 2.0, metrics: [distance]}
 stop: {distance: 1.0e-7}

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+import numpy as np
 
 from fedsim.results.migrations.tables_of_1 import table_defaults
 
@@ -35,4 +39,40 @@ def with_defaults(sections: dict[str, Any], base: Path) -> dict[str, Any]:
     if "problem_defaults" not in sections:  # An earlier step has set those of its format.
         sections = sections | {"problem_defaults": table_defaults(sections.get("problem"), sections["study"], base)}
     sections = sections | {"kept_rules": ["literal_columns"]}
+    if "algorithm" in sections:
+        sections["algorithm"] = _with_theorem4(sections, base)
     return sections
+
+
+def _with_theorem4(sections: dict[str, Any], base: Path) -> Any:
+    """Return the section or the object of a method. For DADAO, `auto` meant the start and the nu of its theorem."""
+    from fedsim.algorithms.dadao import DADAO  # These load torch, which reading results does not need.
+    from fedsim.scenario.learning_rate import algorithm_class
+
+    section = sections["algorithm"]
+    cls = algorithm_class(section, base) or object
+    if not issubclass(cls, DADAO):
+        return section
+    method: Any = getattr(section, "value", cls)
+    written = section if isinstance(section, Mapping) else {"kind": section}
+    names = ("nu", "init") if _starts_together(sections, base) else ("nu",)
+    keys = {name: "theorem4" for name in names if (written.get(name) or getattr(method, name)) == "auto"}
+    return replace(section, value=method.derived(**keys)) if isinstance(method, DADAO) else {**written, **keys}
+
+
+def _starts_together(sections: dict[str, Any], base: Path) -> bool:
+    """Return whether all nodes are known to start from one point. Otherwise, a started run has stored its `init`."""
+    start, problem = sections.get("start") or {}, sections.get("problem")
+    start = {"kind": start} if isinstance(start, str) else start
+    start = start if isinstance(start, Mapping) else {"kind": "given", "value": start}
+    if start.get("kind") == "given":
+        value = getattr(start.get("value"), "value", start.get("value"))
+        with suppress(OSError, EOFError, ValueError):  # The run reports these.
+            points = np.atleast_2d(np.load(base / value) if isinstance(value, str) else value)
+            return bool((points == points[:1]).all())
+    kind = str(problem.get("kind")) if isinstance(problem, Mapping) else ""
+    problem = getattr(problem, "value", None)
+    may_have_own_start = ":" in kind or getattr(problem, "own_start", False)
+    if start.get("kind", "problem" if may_have_own_start else "zeros") == "problem":
+        return getattr(problem, "common_start", kind == "module")
+    return start.get("kind", "zeros") in ("zeros", "common_normal")

@@ -10,7 +10,7 @@ import traceback
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from fedsim.errors import Diverged, FedsimError, InputError, Unavailable, own_line
+from fedsim.errors import FedsimError, InputError, Unavailable, Unsuccessful, own_line
 from fedsim.results.folder import RunFolder
 from fedsim.results.result import STUDY, TUNING, StudyResult
 from fedsim.results.versions import has_started
@@ -23,7 +23,7 @@ GPU_ERROR_PHRASES = ("CUDA error", "CUDA driver", "CUBLAS_STATUS", "CUDNN_STATUS
 
 def is_machine_fault(error: BaseException) -> bool:
     """Return whether the machine is to blame for an error, so that the run might succeed elsewhere or later."""
-    if isinstance(error, Diverged):
+    if isinstance(error, Unsuccessful):
         return False
     return any(_is_machine_error(cause) or _has_message_of_machine_error(cause) for cause in _causes(error))
 
@@ -62,7 +62,7 @@ def note_failure(folder: Path, error: Exception) -> None:
     else:
         # The machine is not to blame, so the study accepts the failure as the result of this run (`is_result`).
         facts |= {"status": "failed", "error": error_text, "is_result": True, "refused": was_refused}
-        if not (was_refused or isinstance(error, Diverged)):
+        if not (was_refused or isinstance(error, Unsuccessful)):
             facts |= facts_of_exception(error)
     if is_unexpected:
         facts["traceback"] = traceback.format_exception(error)
