@@ -6,9 +6,12 @@ which would make its last digits depend on earlier solves.
 
 from __future__ import annotations
 
+import copy
+import hashlib
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from numbers import Number
 from types import SimpleNamespace
 from typing import Any
 
@@ -20,6 +23,7 @@ from cvxpy.constraints.finite_set import FiniteSet
 from cvxpy.constraints.nonpos import Inequality, NonNeg
 from cvxpy.constraints.psd import PSD
 from cvxpy.constraints.zero import Equality, Zero
+from cvxpy.expressions.leaf import Leaf
 from cvxpy.reductions.solvers.conic_solvers.clarabel_conif import dims_to_solver_cones
 from numpy.typing import NDArray
 
@@ -34,7 +38,7 @@ _DIVERGED = 1e6  # If a solve fails with q or rho at this multiple of the progra
 class NodeProgram:
     """The program of one node. Its coupled constraints are `g <= 0`, or `g == 0` where `is_equation`.
 
-    It can solve and measure after `convert` and `adopt`.
+    It can solve and measure after `convert` and `adopt`. With an `unset` parameter, it only knows its sizes.
     """
 
     def __init__(self, local: Callable[..., Any], node: int, shape: tuple[int, ...]) -> None:
@@ -57,17 +61,28 @@ class NodeProgram:
         if any(each.expr.is_complex() for each in coupled):
             raise self.mistake("has a complex coupled constraint. Couple its cp.real and its cp.imag")
 
+        self.coupled = coupled
+        self.is_equation = [not isinstance(each, Inequality) for each in coupled for _ in range(each.size)]
+        parameters = [each for part in (cost, *own, *coupled) for each in part.parameters()]
+        self.unset = next((each.name() for each in parameters if each.value is None), None)
+        if self.unset:
+            return
+        if parameters:
+            cost = _with_values(cost)
+            own, coupled = ([*map(_with_values, parts)] for parts in (own, coupled))
+
         whole = cp.Problem(cp.Minimize(cost), own + coupled)
         if whole.is_mixed_integer() or any(isinstance(each, FiniteSet) for each in own):
             raise self.mistake("has an integer variable, so it is not convex. Relax it to an interval")
-        if whole.parameters() or any(variable is not self.x for variable in whole.variables()):
-            raise self.mistake("has a further Variable or Parameter. Make it a part of x, or a number")
+        if any(variable is not self.x for variable in whole.variables()):
+            raise self.mistake("has a further Variable. Make it a part of x")
         if not whole.is_dcp():
             part = next((each for each in own + coupled if not each.is_dcp()), cost)
             raise self.mistake(f"is not convex by cvxpy's rules (DCP). Rewrite {str(part)[:200]}")
-        self._constants = whole.constants()
-        if np.isnan(self.numbers()).any():
+        values: list[Any] = [constant.value for constant in whole.constants()]
+        if any(np.isnan(value.data if sp.issparse(value) else value).any() for value in values):
             raise self.mistake("contains nan. Correct its data")
+        self.digest = _digest_of([cost, own, coupled], {})
 
         self.cost: Any = cp.sum(cost)
         try:
@@ -75,17 +90,11 @@ class NodeProgram:
         except TypeError:  # The domain of an indicator is no list.
             raise self.mistake("has an indicator in its cost. Return its constraints instead") from None
         self._own, self.coupled = own, coupled
-        self.is_equation = [not isinstance(each, Inequality) for each in coupled for _ in range(each.size)]
         self.has_swappable_sides = any(isinstance(each, Equality) for each in coupled)
         self._last_measured = b"", np.empty(0)
 
     def mistake(self, text: str) -> InputError:
         return InputError(f"problem: the program of node {self.node} {text}")
-
-    def numbers(self) -> NDArray:
-        """Return the entries of all constants."""
-        values: list[Any] = [constant.value for constant in self._constants]
-        return np.concatenate([[], *(np.ravel(value.data if sp.issparse(value) else value) for value in values)])
 
     def convert(self) -> Conic:
         """Return the program with a variable w, and `g <= w` or `g == w`. Without coupling, w is x.
@@ -191,6 +200,33 @@ class NodeProgram:
         value = sum(_valued(excess, weight) for excess, weight in zip(own, self._weights, strict=True))
         largest = np.max([0.0, *outside, *(excess.max() for excess in own)])
         return np.concatenate([[cost, value, largest], *(np.ravel(each.expr.value) for each in self.coupled)])
+
+
+def _with_values(part: Any) -> Any:
+    """Return an expression or a constraint with a constant in place of each parameter."""
+    if isinstance(part, cp.Parameter):
+        return cp.Constant(copy.copy(part.value))
+    return part.copy([*map(_with_values, part.args)]) if part.parameters() else part
+
+
+def _digest_of(part: Any, known: dict[int, bytes]) -> bytes:
+    """Hash the numbers and the form of expressions, since data may also decide an index or an exponent.
+
+    `known` has the digests of the expressions so far by their ids, because one may occur many times.
+    """
+    if isinstance(part, np.ndarray):
+        return hashlib.sha256(repr(part.shape).encode() + part.tobytes()).digest()
+    if isinstance(part, list | tuple):
+        return hashlib.sha256(b",".join([_digest_of(each, known) for each in part])).digest()
+    if sp.issparse(part):
+        return _digest_of([part.shape, *sp.find(part)], known)
+    if not isinstance(part, cp.Expression | Constraint):
+        return (repr(part) if isinstance(part, Number | str | slice) else type(part).__name__).encode()
+    if id(part) not in known:
+        data = [part.value] if isinstance(part, Leaf) else part.get_data() or []
+        data = data[:-1] if isinstance(part, Constraint) else data  # The last entry is its running number.
+        known[id(part)] = _digest_of([type(part).__name__, data, part.args], known)
+    return known[id(part)]
 
 
 def _violation(constraint: Any) -> NDArray:

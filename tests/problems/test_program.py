@@ -403,7 +403,7 @@ def test_a_program_whose_data_have_changed_is_not_rebuilt_silently():
     limits = [1.0]
     program = Program(lambda node, x: (cp.sum(x), [x >= limits[0]]), 2, 1, unique=True)
     limits[0] = 2.0
-    with pytest.raises(InputError, match="returns other numbers than when it was created"):
+    with pytest.raises(InputError, match="returns other numbers"):
         copy.deepcopy(program).optimum()
 
 

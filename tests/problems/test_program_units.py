@@ -24,9 +24,12 @@ COSTS = {
     "cubic": lambda u, t, M: cp.sum(cp.power(u, 3)) + t @ u,
     "eigenvalue": lambda u, t, M: cp.lambda_max(M + M.T - cp.diag(u)),
     "shedding": lambda u, t, M: cp.sum_squares(u[1:]) + 1e6 * u[0],
+    # The demand exceeds the limit of the sum, so the high price is paid.
+    "scarcity": lambda u, t, M: t @ u + 1e4 * cp.pos(3.1 - cp.sum(u)),
 }
 UNIT = st.floats(-9, 9).map(lambda exponent: 10**exponent)
 UNITS = st.lists(UNIT, min_size=DIM, max_size=DIM).map(np.array)
+RESIDUE = st.sampled_from([0, 1e-15, 1e-12, 1e-9])
 LIMIT = st.floats(3, 19).map(lambda exponent: 10**exponent)
 
 
@@ -47,15 +50,27 @@ def run(problem, horizon, algorithm=None, **record):
 
 @pytest.mark.parametrize("name", COSTS)
 @settings(max_examples=6, derandomize=True, deadline=None)
-@given(seed=st.integers(0, 999), sizes=UNITS, rows=UNITS, money=UNIT, limit=LIMIT, is_coupled=st.booleans())
-def test_a_random_program_has_its_minimum_in_any_units(name, seed, sizes, rows, money, limit, is_coupled):
-    """The reference is cvxpy in units near 1, without the limit that is never reached."""
+@given(
+    seed=st.integers(0, 999),
+    sizes=UNITS,
+    rows=UNITS,
+    money=UNIT,
+    limit=LIMIT,
+    residue=RESIDUE,
+    is_coupled=st.booleans(),
+)
+def test_a_random_program_has_its_minimum_in_any_units(name, seed, sizes, rows, money, limit, residue, is_coupled):
+    """The reference is cvxpy in units near 1, without the limit that is never reached, and without the residue."""
     rng = np.random.default_rng(seed)
     T, M, G = rng.normal(size=(N, DIM)), rng.normal(size=(N, DIM, DIM)), rng.normal(size=(N, 2, DIM))
 
     def local(i, x):
         u = cp.multiply(1 / sizes, x)
-        own = [x >= 0, rows[0] * cp.sum(u) <= rows[0] * 3, x <= np.minimum(limit * sizes, 1e19)]
+        own = [
+            x >= -residue * sizes * (np.arange(DIM) == i),
+            rows[0] * cp.sum(u) <= rows[0] * 3,
+            x <= np.minimum(limit * sizes, 1e19),
+        ]
         g = G[i] @ (u - 0.5)
         coupled = [cp.Zero(rows[1] * g[0]), rows[2] * g[1] <= 0.1 * rows[2], u[0] <= limit]
         cost = money * COSTS[name](u, T[i], M[i])
