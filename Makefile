@@ -1,7 +1,8 @@
 # Everything a newcomer needs: `make quickstart`, `make test`.
-# The pins in constraints.txt have wheels for these versions. PYTHON=... selects an interpreter.
-PYTHONS := $(if $(PYTHON),'$(PYTHON)',python3 python3.14 python3.13 python3.12 python3.11)
-IS_SUPPORTED := -c 'import ensurepip, sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' >/dev/null 2>&1
+# cvxpy's solver OSQP and the pinned torch have no wheels for a later Python. PYTHON=... selects an interpreter.
+VERSION := $(shell cat .python-version)
+PYTHONS := $(if $(PYTHON),'$(PYTHON)',python$(VERSION) python3)
+IS_SUPPORTED := -c 'import ensurepip, sys; sys.exit(not sys.version.startswith("$(VERSION)."))' >/dev/null 2>&1
 VENV   ?= .venv
 BIN    := $(VENV)/bin
 PYTEST := $(BIN)/python -m pytest -q -p no:benchmark
@@ -21,12 +22,12 @@ unexport PYTHONDONTWRITEBYTECODE
 
 $(BIN)/pip:
 	@for python in $(PYTHONS); do $$python $(IS_SUPPORTED) && exec $$python -m venv $(VENV); done; \
-	echo "fedsim needs Python 3.11, 3.12, 3.13 or 3.14 with venv (on Debian: python3-venv). Tried: $(PYTHONS)." >&2; \
-	echo "Install one of these versions, or name it: make PYTHON=/path/to/python3.13 $(MAKECMDGOALS)" >&2; exit 1
+	echo "fedsim needs Python $(VERSION) with venv (on Debian: python3-venv). Tried: $(PYTHONS)." >&2; \
+	echo "Install this version, or name it: make PYTHON=/path/to/python$(VERSION) $(MAKECMDGOALS)" >&2; exit 1
 
 # A stamp, so that the environment is made once and refreshed when the pins change.
 $(VENV)/.installed: pyproject.toml constraints.txt | $(BIN)/pip
-	@$(BIN)/python $(IS_SUPPORTED) || { echo "$(VENV) needs Python 3.11 to 3.14. Remove this folder" >&2; exit 1; }
+	@$(BIN)/python $(IS_SUPPORTED) || { echo "$(VENV) needs Python $(VERSION). Remove this folder" >&2; exit 1; }
 	@echo "Installing fedsim into $(VENV) (a few minutes)..."
 	@$(PIP) --constraint constraints.txt torch -e ".[mpi,dp,tune,slurm]"
 	@touch $@
@@ -116,4 +117,4 @@ suite: $(VENV)/.installed
 	$(BIN)/python -m benchmarks.suite $(TASKS)
 
 clean:
-	rm -rf $(VENV) .oldest .newest .wine runs site docs/api/generated
+	rm -rf $(VENV) .oldest .wine runs site docs/api/generated

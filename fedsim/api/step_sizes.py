@@ -12,10 +12,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeAliasType
 
 from pydantic import AfterValidator, Discriminator, Field, Tag
-from typing_extensions import TypeAliasType
 
 from fedsim.api.ranges import NonNegativeFloat, Positive
 

@@ -158,20 +158,14 @@ def _disable_tf32() -> None:
     # The old API, `allow_tf32`. Libraries still read it, which raises an error if it contradicts the new API.
     torch.set_float32_matmul_precision("highest")
     torch.backends.cudnn.allow_tf32 = False
-    if not hasattr(getattr(cudnn, "conv", None), "fp32_precision"):
-        return
-    # The new API of torch 2.9, `fp32_precision`. Each operation's own setting overrides the defaults from above.
+    # The new API, `fp32_precision`. Each operation's own setting overrides the defaults from above.
     for operations in (cuda.matmul, cudnn.conv, cudnn.rnn):  # pyright: ignore[reportAttributeAccessIssue]
         operations.fp32_precision = "ieee"  # pyright: ignore[reportAttributeAccessIssue]
 
 
 def free_cores() -> int:
     """Return the number of processes that may run in parallel: `FEDSIM_CORES`, or by default the available cores."""
-    if sys.platform == "linux":
-        usable = len(os.sched_getaffinity(0))
-    else:
-        usable = os.cpu_count() or 1
-    return count_from_environment("FEDSIM_CORES", usable)
+    return count_from_environment("FEDSIM_CORES", os.process_cpu_count() or 1)
 
 
 def count_from_environment(name: str, usual: int) -> int:

@@ -1,22 +1,20 @@
 """Reads users' functions and classes, whose annotations may name types that only a type checker imports.
 
-Since Python 3.14, annotations are evaluated when they are first read. `inspect` then raises a NameError for such names.
+Annotations are evaluated when they are first read. `inspect` then raises a NameError for such names.
 """
 
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Callable
 from typing import Any
 
-if sys.version_info >= (3, 14):
-    import annotationlib
+import annotationlib
 
 
 def signature(function: Callable[..., Any], **options: Any) -> inspect.Signature:
     """Return `inspect.signature`, with forward references for undefined names unless `eval_str` is set."""
-    if sys.version_info >= (3, 14) and not options.get("eval_str"):
+    if not options.get("eval_str"):
         options["annotation_format"] = annotationlib.Format.FORWARDREF
     return inspect.signature(function, **options)
 
@@ -26,6 +24,4 @@ def own_annotations(cls: type) -> dict[str, Any]:
     try:
         return inspect.get_annotations(cls)
     except NameError:
-        if sys.version_info >= (3, 14):
-            return annotationlib.get_annotations(cls, format=annotationlib.Format.STRING)
-        raise
+        return annotationlib.get_annotations(cls, format=annotationlib.Format.STRING)

@@ -98,7 +98,6 @@ def _play(tree: str, jobs: Mapping[int, Mapping[str, Any]]) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="fedsim-golden-") as scratch:
         place, own = Path(scratch, "code"), Path(scratch, "cache")
         with tarfile.open(fileobj=io.BytesIO(git("archive", tree))) as archive:
-            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it since 3.11.4.
             archive.extractall(place)
         own.mkdir()  # rates that another version solved must not help; data sets that the user has brought may
         if (USERS / "data").is_dir():

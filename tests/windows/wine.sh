@@ -6,6 +6,7 @@
 set -euo pipefail
 root=$(realpath "$(dirname "$0")/../..")
 place=$(realpath -m "${WINE_ENV:-$root/.wine}")
+version=$(<"$root/.python-version")
 python=$place/python venv=$place/venv
 PATH=$PATH:/usr/lib/wine:$root/.venv/bin
 
@@ -33,7 +34,7 @@ trap 'wineserver -k || true' EXIT
 if [[ ! -e $place/created ]]; then
   echo "Installing Python for Windows into $place (a few minutes)..."
   mkdir -p "$WINEPREFIX"
-  micromamba create --yes --quiet --prefix "$python" --platform win-64 --override-channels --channel conda-forge python=3.12
+  micromamba create --yes --quiet --prefix "$python" --platform win-64 --override-channels --channel conda-forge "python=$version"
   # These are pip's folders for Linux, and `lib` collides with `Lib`.
   rm -rf "${python:?}/lib" "${python:?}/bin"
   windows wineboot --init
@@ -49,7 +50,7 @@ if [[ ! -e $place/created ]]; then
   windows "$python/python.exe" -m venv --without-pip "$(on_windows "$venv")"
   touch "$place/created"
 fi
-uv pip install --quiet --python-version 3.12 --python-platform windows --only-binary :all: \
+uv pip install --quiet --python-version "$version" --python-platform windows --only-binary :all: \
   --target "$venv/Lib/site-packages" --constraints "$root/constraints.txt" --requirements "$root/pyproject.toml" \
   --extra dp --extra tune pip hatchling pytest pytest-timeout hypothesis jsonschema
 
