@@ -77,6 +77,10 @@ class DIFF2BVRLSGD(DIFF2GD):
     clip_local: Positive | None = None
     local_share: Share = 0.2
 
+    @classmethod
+    def _keys_on_tables(cls) -> dict[str, Any]:
+        return {}  # The rule has no values for the local steps.
+
     def resolve(self, setting: Setting) -> Any:
         """Compute the options that are `auto`. Raise an error for private local steps without a clipping radius."""
         if setting.privacy is not None and self.local_steps > 1 and self.clip_local is None:

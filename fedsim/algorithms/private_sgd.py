@@ -2,32 +2,42 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import ClassVar, Literal
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from fedsim.algorithms.federated import ServerState
-from fedsim.algorithms.optimisers import PLAIN, UpdateRule
+from fedsim.algorithms.on_tables import OnTables
+from fedsim.algorithms.optimisers import PLAIN, SGD, UpdateRule
 from fedsim.algorithms.private import PrivateAlgorithm, radius
-from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
+from fedsim.api.algorithm import Auto, Draws, Oracle, Provenance, Setting
 from fedsim.api.privacy import Charge, Clip, Planned, Release, Spend, Subsample
 from fedsim.api.ranges import Positive, Share
 from fedsim.api.requests import Shared
 from fedsim.api.step_sizes import StepSize
+from fedsim.errors import InputError
+from fedsim.privacy.table_rule import ADAM_STEP, MOMENTUM, Rule
+
+
+@dataclass
+class DescentState(ServerState):
+    """The server's state, with the centres and scales of the columns for `standardise`."""
+
+    scaling: Shared | None = None
 
 
 @dataclass(frozen=True)
-class DPGD(PrivateAlgorithm):
+class DPGD(OnTables):
     """Private gradient descent (DP-GD), which uses all records in every round.
 
     Use it as a baseline for `diff2_gd`, which is the same method for T = 1. The step is `x -= eta (sum_p w_p (1/n_p)
     sum_i clip(grad l(x, z_i), C) + noise + l2 x)`.
 
     Attributes:
-        eta: step size, a number or a schedule.
+        eta: step size, a number or a schedule. `auto` needs `standardise`.
         optimiser: rule for the steps of size `eta`. The default is plain steps. The alternatives are `{kind: sgd}` with
             the options momentum, nesterov and weight_decay, `{kind: adam}` and `{kind: adamw}`.
         clip_grad: clipping radius C of the gradient of a single record.
@@ -42,10 +52,26 @@ class DPGD(PrivateAlgorithm):
     paper: ClassVar[str] = "Murata & Suzuki, ICML 2023 (baseline)"
     radii: ClassVar[tuple[str, ...]] = ("clip_grad",)
 
-    eta: StepSize
+    eta: StepSize | Auto
     optimiser: UpdateRule = PLAIN
     clip_grad: Positive | None = None
     clipping: Literal["flat", "per_layer"] = "flat"
+
+    @classmethod
+    def _keys_on_tables(cls) -> dict[str, Any]:
+        return {**super()._keys_on_tables(), "optimiser": {"kind": "sgd", "momentum": MOMENTUM}}
+
+    def _first_step(self, rule: Rule, rounds: int) -> float:
+        is_sgd = isinstance(self.optimiser, SGD)
+        return rule.first_step(rounds, getattr(self.optimiser, "momentum", 0.0), self.clip_grad) if is_sgd else ADAM_STEP
+
+    def resolve(self, setting: Setting) -> Any:
+        if self.eta == "auto":
+            raise InputError("algorithm.eta: got auto, which needs standardise. Set standardise: auto, or a number")
+        # Such a decay would pull the model towards another point in standard units.
+        if self._units and getattr(self.optimiser, "weight_decay", 0):
+            raise InputError("algorithm.optimiser.weight_decay: standardise does not support it. Use problem.l2")
+        return super().resolve(setting)
 
     @property
     def charge(self) -> Charge:
@@ -54,20 +80,20 @@ class DPGD(PrivateAlgorithm):
 
     def plan(self, setting: Setting) -> tuple[Planned, ...]:
         """Return one release in every round."""
-        return (Planned(self.charge.name, setting.rounds, rate=self.charge.rate),)
+        return self._with_scaling(Planned(self.charge.name, setting.rounds, rate=self.charge.rate))
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ServerState:
         x = await self.begin(x0)
-        return ServerState(x, self.optimiser.start(x))
+        return DescentState(x, self.optimiser.start(x), scaling=self._first_scaling())
 
-    async def round(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> ServerState:
+    async def _step(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> ServerState:
         """Take one step along the mean of the clipped gradients plus noise."""
         gradients = await self._clipped_gradients(s.x, k, f)
         # `Release` sums over the workers, and adds noise in proportion to the radius.
         noisy_gradient = await Release(k, gradients, self.charge, radius(self.clip_grad))
         l2_gradient = f.regular_gradient(s.x)  # uses no records, so it needs no noise
-        x, moments = self.optimiser(s.x, noisy_gradient + l2_gradient, s.moments, k, self.eta)
-        return ServerState(x, moments)
+        x, moments = self.optimiser(s.x, noisy_gradient + l2_gradient, s.moments, k, float(self.eta))
+        return replace(s, x=x, moments=moments)
 
     async def _clipped_gradients(self, x: torch.Tensor, k: int, f: Oracle) -> torch.Tensor:
         """Book the privacy cost of round k, and return each worker's mean of clipped gradients, still without noise."""

@@ -43,7 +43,8 @@ class RecordGradients(Protocol):
 
     Attributes:
         chunk: number of records that are processed at a time. With the optional attribute `least_chunk`, a last chunk
-            of fewer records than that joins the one before it.
+            of fewer records than that joins the one before it. With the optional attribute `is_random`, they need
+            `with_seeds` first, which takes a secret seed for each record of a node.
     """
 
     chunk: int
@@ -85,13 +86,22 @@ class RecordsOfManyNodes(Protocol):
         ...
 
 
+def changed(gradients: Any, change: Callable[[Any], RecordGradients]) -> RecordGradients:
+    """Return `change(gradients)`. A wrapper, which has a method of this name, stays around its changed content."""
+    return gradients.changed(change) if hasattr(gradients, "changed") else change(gradients)
+
+
 class OnDevice:
     """Per-record gradients that are computed on a device, and so need their points x there."""
 
     def __init__(self, gradients: RecordGradients, device: torch.device) -> None:
         self.device = device
         self.chunk = gradients.chunk
+        self.is_random = getattr(gradients, "is_random", False)
         self._gradients = gradients
+
+    def changed(self, change: Callable[[Any], RecordGradients]) -> OnDevice:
+        return OnDevice(changed(self._gradients, change), self.device)
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> Gradients:
         """Return the gradients of these records, on the device."""

@@ -61,7 +61,7 @@ def export(
 
     If the classes have names, FILE.classes.json lists them in the order of the outputs. For tables and arrays,
     FILE.preparation.json has the columns, the categories and the scaling. For a private run, FILE.privacy.json has the
-    guarantee, the settings and the costs.
+    guarantee, that of its study, the covered accuracy, the settings and the costs.
     """
     import torch
 
@@ -107,13 +107,16 @@ def export(
 def _export_guarantee(run: Result, file: Path) -> None:
     from fedsim.results.folder import to_json
     from fedsim.results.protected import covered_facts
+    from fedsim.study.privacy_total import total_around
 
     with writing(file):
         file.unlink(missing_ok=True)  # That of an earlier export would not belong to the new model.
         if "privacy" in run.facts:
-            facts = covered_facts(run)
+            facts = covered_facts(run, total_around(run))
             file.write_text(f"{to_json(facts)}\n", encoding="utf-8")
             print(f"{facts['statement'][0]}: {file}")
+            for line in facts["statement"][1:]:
+                print(f"  {printable(line)}")
 
 
 def _export_preparation(run: Result, file: Path) -> None:

@@ -12,7 +12,7 @@ from fedsim.errors import InputError, RunError
 from fedsim.privacy.ledger import FILE, SECURE_KEY, Entry, Ledger, read, without_incomplete_line
 from fedsim.privacy.sampled import Events, total_epsilon
 
-SAME = ("unit", "relation", "delta")
+NEIGHBOURS = ("unit", "relation")  # Only releases for the same neighbouring data sets can be composed.
 TRUSTS = ("central", "secagg", "pairwise", "local")  # from the weakest guarantee to the strongest
 
 
@@ -30,7 +30,7 @@ def refuse_mixtures(sections: Iterable[tuple[str, dict[str, Any] | None]]) -> No
         return
     first_name, first_section = private_runs[0]
     for name, section in private_runs[1:]:
-        for key in SAME:
+        for key in (*NEIGHBOURS, "delta"):
             if section[key] != first_section[key]:
                 raise InputError(
                     f"privacy.{key}: got {first_section[key]!r} in {first_name}, and {section[key]!r} in {name}. "
@@ -44,7 +44,7 @@ def composed(folders: Sequence[Path], further: Iterable[Path] = ()) -> dict[str,
 
     Each run counts with its worst case, the record or worker about which it reveals most. If some runs have no privacy
     section, the study as a whole gives no privacy guarantee. The `further` folders, of runs that the study has
-    replaced, count if they have the same kind of guarantee. The entry `left_out` names the others.
+    replaced, count if they have the same unit and relation. The entry `left_out` names the others.
     """
     ledgers = [ledger for ledger in map(_ledger_in, folders) if ledger]
     if not ledgers:
@@ -60,12 +60,17 @@ def composed(folders: Sequence[Path], further: Iterable[Path] = ()) -> dict[str,
         except RunError:  # The file is damaged.
             left_out.append(folder.name)
             continue
-        if ledger and all(ledger[0][key] == header[key] for key in SAME):
+        if ledger and all(ledger[0][key] == header[key] for key in NEIGHBOURS):
             ledgers.append(ledger)
         elif ledger:
             left_out.append(folder.name)
 
-    epsilon = total_epsilon(_joint_events(ledgers), header["delta"], header["relation"])
+    trainings = _joint_events(ledgers)
+    accuracies = tuple((own["accuracy"].z, 1.0, 1) for own, _ in ledgers if "accuracy" in own)
+    # With one common split, a record affects either the models or their accuracies.
+    splits = {own.get("split") for own, _ in ledgers}
+    parts = (trainings, accuracies) if accuracies and len(splits) == 1 and all(splits) else (trainings + accuracies,)
+    epsilon = max(total_epsilon(events, header["delta"], header["relation"]) for events in parts)
     conditions: dict[str, Any] = {
         "trust": min((header.get("trust", TRUSTS[0]) for header, _ in ledgers), key=TRUSTS.index),
         "secure_noise": {entry.key for _, entries in ledgers for entry in entries} == {SECURE_KEY},
@@ -82,7 +87,7 @@ def composed(folders: Sequence[Path], further: Iterable[Path] = ()) -> dict[str,
         "unprotected_runs": n_unprotected,
         "epsilon_of_private_runs": epsilon,
         "epsilon": epsilon if n_unprotected == 0 else math.inf,
-        "note": "all runs used the same data: together they spend this, at the same delta",
+        "note": "all runs used the same data: together they spend this",
     }
 
 

@@ -1,6 +1,7 @@
 """Privacy ledger of a run, with one line per release. All values of epsilon are computed from it.
 
-Every line is written to disk before the noise of the release is used.
+Every line is written to disk before the noise of the release is used. The line of an `Accuracy` is no part of the
+budget, since its records never train.
 
 Without sampling, a release with the noise multiplier z costs `mu^2 = 1 / z^2` in Gaussian differential privacy, and
 these costs add up. With sampling, epsilon needs the slow accountant of `sampled.py`, which takes `Events`: triples
@@ -17,7 +18,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import IO, Any
@@ -72,6 +73,22 @@ class Entry:
         return self.z, self.rate, self.worker
 
 
+@dataclass(frozen=True)
+class Accuracy:
+    """The noisy accuracy of a run's final model on its held-out records.
+
+    Attributes:
+        z: noise multiplier of the number of right answers.
+        model: hash of the model.
+    """
+
+    value: float
+    deviation: float
+    records: int
+    z: float
+    model: str
+
+
 class _Totals:
     """The counts of some releases, and each worker's `mu^2` from those without sampling, `[n]`."""
 
@@ -109,6 +126,7 @@ class Ledger:
 
     Attributes:
         entries: the releases, in order.
+        accuracy: the released accuracy, or None.
         promised: events that are known to fit into the budget, from the calibrated schedule, or None.
         refines_grid: whether the accountant may refine its grid.
     """
@@ -120,6 +138,7 @@ class Ledger:
         self._has_fresh_noise = fresh
 
         self.entries: list[Entry] = []
+        self.accuracy: Accuracy | None = None
         self._latest_by_place: dict[_Place, Entry] = {}
         self._hash_of_entries = hashlib.sha256()
         self._totals = _Totals(self.exposure)
@@ -210,6 +229,11 @@ class Ledger:
             self._add(entry, line)
             if self._waiting:
                 self._totals_so_far.add(entry)
+
+    def write_accuracy(self, accuracy: Accuracy) -> None:
+        if self._file is not None:
+            self._append(json.dumps({"accuracy": asdict(accuracy)}) + "\n", durable=True)
+        self.accuracy = accuracy
 
     def _add(self, entry: Entry, line: str) -> None:
         self.entries.append(entry)
@@ -355,7 +379,8 @@ class Ledger:
         Raises:
             RunError: releases are missing or different, or a line is invalid.
         """
-        _, entries = read(text) if text else ({}, [])
+        header, entries = read(text) if text else ({}, [])
+        self.accuracy = header.get("accuracy")
         if len(entries) < least:
             raise RunError(
                 f"{FILE}: contains {len(entries)} releases, but the checkpoint has counted {least}. The run can only be"
@@ -409,6 +434,8 @@ class Ledger:
 def read(text: str) -> tuple[dict[str, Any], list[Entry]]:
     """Return the header and the entries of a ledger file, without an incomplete last line.
 
+    If the run has released an `Accuracy`, the header has it under `accuracy`.
+
     Raises:
         RunError: another line is invalid.
     """
@@ -417,7 +444,9 @@ def read(text: str) -> tuple[dict[str, Any], list[Entry]]:
         header = json.loads(head)
     except ValueError:
         raise RunError(f"{FILE}, line 1: {head[:80]!r} is no header") from None
-    return header, [_parsed_entry(line, number) for number, line in enumerate(lines, start=2) if line]
+    parsed = [_parsed_line(line, number) for number, line in enumerate(lines, start=2) if line]
+    header |= {"accuracy": entry for entry in parsed if isinstance(entry, Accuracy)}
+    return header, [entry for entry in parsed if isinstance(entry, Entry)]
 
 
 def without_incomplete_line(text: str) -> str:
@@ -430,9 +459,12 @@ def without_incomplete_line(text: str) -> str:
     return text
 
 
-def _parsed_entry(line: str, line_number: int) -> Entry:
+def _parsed_line(line: str, line_number: int) -> Entry | Accuracy:
     try:
-        entry = Entry(**json.loads(line))
+        fields = json.loads(line)
+        if "accuracy" in fields:
+            return Accuracy(**fields["accuracy"])
+        entry = Entry(**fields)
         if entry.round >= 0 and 0 < entry.z < math.inf and 0 < entry.rate <= 1:
             return entry
     except (ValueError, TypeError):

@@ -32,16 +32,19 @@ def contents(result: Result | StudyResult) -> dict[str, Any]:
 
 
 def _model(run: Result) -> dict[str, Any]:
-    """Return the size of a finished run's model, and its numbers if they are few."""
+    """Return the size and the covered accuracy of a finished run's model, and its numbers if they are few."""
     if run.status != "finished":
         return {}
     size = run.facts["problem"]["dim"]
+    facts = {"parameters": size}
+    if score := run.facts.get("covered_accuracy"):
+        facts |= {"covered accuracy": score["value"], "deviation of its noise": score["deviation"]}
     if size > MOST_PARAMETERS:
-        return {"parameters": size, "numbers": "see fedsim export"}
+        return facts | {"numbers": "see fedsim export"}
     from fedsim.results.models import read_vector  # This imports torch.
 
     vector = read_vector(run.complete_folder, "mean").tolist()
-    return {"parameters": size} | {f"x[{place}]": number for place, number in enumerate(vector)}
+    return facts | {f"x[{place}]": number for place, number in enumerate(vector)}
 
 
 def _by_variant(caption: str, columns: dict[str, dict[str, Any]]) -> list[Table]:

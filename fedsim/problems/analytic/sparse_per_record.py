@@ -15,7 +15,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.api.per_record import Gradients
-from fedsim.problems.dense_per_record import OutputGradient
+from fedsim.problems.dense_per_record import DenseRecords, Layer, OutputGradient
 
 
 @dataclass(frozen=True)
@@ -58,12 +58,21 @@ class SparseRecords:
     Attributes:
         output_gradient: gradient of each record's loss with respect to the model's outputs, `[m, outputs]`.
         records: `(node, record numbers) -> (CSR features [m, inputs], labels [m])`.
+        layer: the shape of the model.
         chunk: number of records that are processed at a time.
     """
 
     output_gradient: OutputGradient
     records: Callable[[int, NDArray[np.int64]], tuple[Any, torch.Tensor]]
+    layer: Layer
     chunk: int = 1 << 16
+
+    def as_dense(self) -> DenseRecords:
+        def dense(node: int, records: NDArray[np.int64]) -> tuple[torch.Tensor, torch.Tensor]:
+            features, labels = self.records(node, records)
+            return torch.from_numpy(features.toarray()), labels
+
+        return DenseRecords([self.layer], "none", self.output_gradient, dense)
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> SparseGradients:
         """Return the gradients of these records of a node at `x [dim]`, without the regulariser."""

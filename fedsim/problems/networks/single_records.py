@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
@@ -25,7 +25,7 @@ from fedsim.problems.networks.layer_records import LayerRecords, Records
 from fedsim.problems.networks.loop import Loop
 from fedsim.problems.networks.losses import FAILURES
 from fedsim.problems.networks.node_records import NodeRecords
-from fedsim.system.generators import generator_states, seeded
+from fedsim.system.generators import generator_states, seed_global_generators, seeded
 
 NOISE_SCALE = 0.1  # noise on the initial parameters, because layers that start at 0 would hide the layers before them
 
@@ -69,6 +69,31 @@ class PlainRecords:
         for row, record in zip(gradients, record_numbers, strict=True):
             row.copy_(self.loop.gradient_of_record(x, record))
         return gradients
+
+
+class RandomRecords(PlainRecords):
+    """Gradients of a step that uses random numbers, as for dropout.
+
+    Each record has its own seed. So no record shifts the masks of the others, and both gradients of a difference have
+    the same mask.
+    """
+
+    is_random = True
+    _seeds: NDArray[np.int64]
+
+    def with_seeds(self, seeds: NDArray[np.int64]) -> RandomRecords:
+        """Return the gradients for one node, given a seed for each of its records."""
+        other = copy(self)
+        other._seeds = seeds
+        return other
+
+    def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> Explicit:
+        gradients = x.new_empty(len(records), len(x))
+        with seeded():
+            for row, number, seed in zip(gradients, self.table.of(node)[records], self._seeds[records], strict=True):
+                seed_global_generators(seed)
+                row.copy_(self.loop.gradient_of_record(x, number, self.loop.augment))
+        return Explicit(gradients, self.loop.layout.layer_sizes)
 
 
 class MappedRecords(PlainRecords):
@@ -133,8 +158,8 @@ def _without_random_numbers() -> Iterator[None]:
         yield
         if generator_states() != before:
             raise Unsupported(
-                "problem.model: clipping needs gradients of single records, but a step has used random numbers. Remove "
-                "dropout and augmentation"
+                "problem.model: clipping needs gradients of single records, but a step has used random numbers only"
+                " for some records. Use them for all records, or for none"
             )
 
 
@@ -146,7 +171,8 @@ def is_mean_of_records(loop: Loop, record_numbers: torch.Tensor) -> bool:
     x = _test_point_near_initial_model(loop)
     weights = loop.step.labelled_shares(loop.feed.labels[record_numbers])
     # The test is `sum of weight * gradient of the record == total weight * gradient of the batch`.
-    with seeded(0):
+    with seeded(0), loop.layout.evaluating() if loop.effects.is_random else nullcontext():
+        states_before = generator_states()
         weighted_sum = sum(
             float(weight) * loop.gradient_of_record(x, record)
             for weight, record in zip(weights, record_numbers, strict=True)
@@ -159,6 +185,8 @@ def is_mean_of_records(loop: Loop, record_numbers: torch.Tensor) -> bool:
         # `gradient_of_record` has left x loaded in the model. The context only resets the model's Python attributes.
         with loop.in_initial_state():
             loop.write_gradient(record_numbers, weights=equal_weights, out=scaled_batch_gradient)
+        if generator_states() != states_before:  # Gradients with different random numbers cannot be compared.
+            return True
 
     # `epsilon` is the rounding error of the model's least precise type. The tolerance is 1e-4 for float64, and about
     # 2e-3 for float32.

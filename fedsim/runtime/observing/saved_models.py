@@ -119,7 +119,9 @@ class ModelSaver:
         # Every rank caches the module: under a launcher, each runs the user's script, which may use it at its end.
         if p.problem.module is not None:
             shared = common[: len(common) - private_dim(p.problem)]
-            cache_module(self._folder, p.problem.module, p.problem.node_states, facts, shared)
+            # No noise covers the attributes that the nodes have changed, such as the value of `get_extra_state`.
+            states = None if p.scenario.protects else p.problem.node_states
+            cache_module(self._folder, p.problem.module, states, facts, shared)
         if (parameters := self._as_stored(common, models)) is not None:
             n_nodes_using_common = p.layout.n if are_equal else 0
             write_mean(self._folder, parameters, tensor_layout, shared_tensors, n_nodes_using_common, self._unlisted())

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.per_record import Gradients
 from fedsim.api.problem import Minibatch, Nodes, Problem
+from fedsim.privacy.standard_units import Units
 
 HUGE, OFFSET = 1e12, 1e6
 
@@ -166,3 +167,24 @@ class OneCoordinateEach(Gradients):
         # On a graph, other nodes have other points, and so their canaries have other signs.
         self._problem.sign[self._owned] = torch.sign(self._x - other._x)[self._owned]
         return OneCoordinateEach(self._values - other._values, self._places, self._problem, self._x, self._owned)
+
+
+class CanaryUnits:
+    """Stands in for the standard units of a table. A canary's term in a release of the scaling is its gradient at 0.
+
+    Canaries have no columns, so these releases leave their coordinates as they are.
+    """
+
+    def __init__(self, units: Units, dim: int) -> None:
+        self.rule = units.rule
+        self.radius = units.radius
+        self.first_scaling = units.first_scaling
+        self.n_terms = dim
+
+    def unchanged(self, value: Any, *_: Any) -> Any:
+        return value
+
+    terms = gradients = refined = to_given = to_standard = unchanged
+
+    def penalty_gradient(self, problem: Problem, scaling: torch.Tensor, u: torch.Tensor) -> torch.Tensor:
+        return problem.regular_gradient(u)

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from fedsim.api.privacy import Perturb, Release
 from fedsim.engine.features.guard import Guard
 from fedsim.engine.features.noise import Noise
-from fedsim.tools.audit.canaries import Canaries
+from fedsim.tools.audit.canaries import Canaries, CanaryUnits
 
 if TYPE_CHECKING:
     from fedsim.api.privacy import Privacy
@@ -101,6 +101,8 @@ class CanaryRun:
             self._guard.noise = ZeroNoise(layout, seed)
         self._guard.audit_callbacks.append(self._observe)
         algorithm: Any = prepared.algorithm
+        if units := getattr(algorithm, "_units", None):
+            algorithm = algorithm.derived(_units=CanaryUnits(units, self._problem.dim))
         x0 = torch.zeros(layout.rows, self._problem.dim, dtype=torch.float64)
         matrices = matrices_of(prepared.setting)
         runner = Rounds(algorithm, self._problem, layout, matrices, x0=x0, seed=seed, features=[self._guard])

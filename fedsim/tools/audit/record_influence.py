@@ -8,7 +8,7 @@ one. Both then compute the same gradients, and their releases only differ by thi
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.per_record import Gradients, RecordGradients
+from fedsim.api.per_record import Gradients, RecordGradients, changed
 from fedsim.api.privacy import Perturb, Release
 from fedsim.engine.features.guard import Guard
 from fedsim.tools.audit.observer import ZeroNoise
@@ -141,10 +141,14 @@ class Magnified:
     def __init__(self, source: RecordGradients, worker: int, record: int, factor: float) -> None:
         self.chunk = source.chunk
         self.device = getattr(source, "device", "cpu")
+        self.is_random = getattr(source, "is_random", False)
         self._source = source
         self._worker = worker
         self._magnified_record = record
         self._factor = factor
+
+    def changed(self, change: Callable[[Any], RecordGradients]) -> Magnified:
+        return Magnified(changed(self._source, change), self._worker, self._magnified_record, self._factor)
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> Gradients:
         """Return the gradients of these records of a node.
