@@ -28,6 +28,7 @@ from fedsim.data.readers.columns import Matrix
 from fedsim.data.records import Data, Gap, Task
 from fedsim.data.table import Constant, checked
 from fedsim.errors import AmbiguousLabels, InputError, did_you_mean, few
+from fedsim.system.kept_rules import current_rules
 
 LABEL_SAMPLE_SIZE = 10_000  # number of first labels that are inspected before all labels are sorted
 RECORDS_PER_BLOCK = 4096  # The features of so many records fit into the processor's cache.
@@ -74,11 +75,13 @@ def encode(
         InputError: there are no records or features, a column is unknown, values are missing or infinite, a column is
             constant, or all records belong to one class.
     """
+    task, categorical = ranges.for_label(label, task, categorical)
     codes = categorical or ()
     for option, keys in (("label", [label]), ("drop", drop), ("categorical", codes)):
         check_names(columns, keys, option, name)
-    if codes:
-        columns = {key: as_numbers_if_distinct(cells) if key in codes else cells for key, cells in columns.items()}
+    listed = () if current_rules().literal_columns else (*ranges.categories, *([label] if ranges.text_classes else ()))
+    if unlisted := {*codes}.difference(listed):
+        columns = {key: as_numbers_if_distinct(cells) if key in unlisted else cells for key, cells in columns.items()}
     notes = total_row(columns)
     if missing != "drop":
         notes += ranges.notes_on_filling(columns, skipped=(label, *drop))

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from fedsim.privacy.statement import statement
+from fedsim.errors import InputError
+from fedsim.privacy.statement import in_plain_words, statement
 from fedsim.report import runs, sources
 from fedsim.report.parts import Table, text_of
+from fedsim.results.preparation_file import read_fitted
 from fedsim.results.protected import covered_facts, covered_settings
 
 if TYPE_CHECKING:
@@ -28,7 +30,8 @@ def contents(result: Result | StudyResult) -> dict[str, Any]:
         "Settings": runs.settings({name: covered_settings(run) for name, run in first_runs.items()}),
     }
     name = result.facts.get("name") or result.folder.name
-    return {"name": name, "statement": statement(result.facts), "sections": sections}
+    explanation = in_plain_words(result.facts)
+    return {"name": name, "statement": statement(result.facts), "explanation": explanation, "sections": sections}
 
 
 def _model(run: Result) -> dict[str, Any]:
@@ -41,10 +44,26 @@ def _model(run: Result) -> dict[str, Any]:
         facts |= {"covered accuracy": score["value"], "deviation of its noise": score["deviation"]}
     if size > MOST_PARAMETERS:
         return facts | {"numbers": "see fedsim export"}
+    if coefficients := _by_column(run):
+        return facts | coefficients
     from fedsim.results.models import read_vector  # This imports torch.
 
     vector = read_vector(run.complete_folder, "mean").tolist()
     return facts | {f"x[{place}]": number for place, number in enumerate(vector)}
+
+
+def _by_column(run: Result) -> dict[str, float]:
+    """Return the coefficients of a linear model in the units of its columns, if the guarantee covers the preparation."""
+    fitted = read_fitted(run.complete_folder)
+    if fitted is None or fitted.uncovered or not fitted.preparation.columns:
+        return {}
+    try:
+        table = run.coefficients()
+    except InputError:  # The model is not linear in these columns.
+        return {}
+    if table.ndim == 1:
+        return {f"coefficient of {name}": value for name, value in table.items()}
+    return {f"coefficient of {name}, for {label}": value for (name, label), value in table.stack().items()}
 
 
 def _by_variant(caption: str, columns: dict[str, dict[str, Any]]) -> list[Table]:

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from fedsim.data.notes import Note
 from fedsim.data.readers.csv_layout import DATE
+from fedsim.data.secret import are_secret
 from fedsim.errors import InputError
 from fedsim.formats.text import two_spellings
 
@@ -124,9 +125,10 @@ def places_among(known: Sequence[str], levels: Sequence[str]) -> NDArray[np.int6
     """Return the index of each of the `levels` among the `known` categories, or -1 if it is not one of them.
 
     Another file may spell a number differently, such as 1.0 for 1. This counts if only one category has its value.
-    The records of one of the files may also end in a full stop, as those of UCI's `adult.test` do.
+    All records of one of the files may also end in a full stop, as those of UCI's `adult.test` do, unless they are
+    secret.
     """
-    for with_stop, without in ((levels, known), (known, levels)):
+    for with_stop, without in () if are_secret() else ((levels, known), (known, levels)):
         if all(text.endswith(".") for text in with_stop) and not any(text.endswith(".") for text in without):
             known = [text.removesuffix(".") for text in known]
             levels = [text.removesuffix(".") for text in levels]

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from fedsim.data.readers.arff import arff_columns
 from fedsim.data.readers.arrow import arrow_columns, frame_columns
 from fedsim.data.readers.columns import column_by_column, with_text_as_objects
-from fedsim.data.readers.csv_layout import Request
+from fedsim.data.readers.csv_layout import Request, Schema
 from fedsim.data.readers.csv_table import csv_columns
 from fedsim.errors import InputError
 from fedsim.formats.compressed import COMPRESSION_SUFFIXES, opened
@@ -68,6 +68,7 @@ def table_columns(
     drop: Collection[str] = (),
     texts: Collection[str] = (),
     request: Request | None = None,
+    schema: Schema | None = None,
 ) -> Columns:
     """Return the columns of a table in the form that `encode` expects.
 
@@ -80,6 +81,7 @@ def table_columns(
         drop: see `csv_columns`.
         texts: see `csv_columns`. Formats that store the types of their columns ignore it.
         request: see `csv_columns`. With it, Parquet files may have any extension, as with `kind: parquet`.
+        schema: see `csv_columns`.
 
     Raises:
         InputError: the table cannot be read. If a command can convert it, the message contains this command.
@@ -101,7 +103,7 @@ def table_columns(
         if ending == ".dta" and frame.columns[0] == "index":
             frame = _without_row_numbers(frame)
         return frame_columns(frame.rename(columns=str))
-    read = partial(csv_columns, name=where, header=header, label=label, drop=drop, texts=texts)
+    read = partial(csv_columns, name=where, header=header, label=label, drop=drop, texts=texts, schema=schema)
     if ending not in EXCEL:
         return read(path, request=request)
     # Excel sheets may have titles and empty rows, which the CSV reader handles. Their numbers have no decimal mark.
