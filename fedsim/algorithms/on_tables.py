@@ -116,6 +116,8 @@ class OnTables(PrivateAlgorithm):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         if self._units is None:
             return super().constants(setting)
-        radii = [Constant(name, value, "for standardised columns") for name in self.radii if (value := getattr(self, name))]
+        radii = [
+            Constant(name, value, "for standardised columns") for name in self.radii if (value := getattr(self, name))
+        ]
         share = Constant("standardise", self._scaling_share, "share of the budget for means and deviations")
         return (*super().constants(setting), *radii, share)

@@ -63,7 +63,9 @@ class DPGD(OnTables):
 
     def _first_step(self, rule: Rule, rounds: int) -> float:
         is_sgd = isinstance(self.optimiser, SGD)
-        return rule.first_step(rounds, getattr(self.optimiser, "momentum", 0.0), self.clip_grad) if is_sgd else ADAM_STEP
+        return (
+            rule.first_step(rounds, getattr(self.optimiser, "momentum", 0.0), self.clip_grad) if is_sgd else ADAM_STEP
+        )
 
     def resolve(self, setting: Setting) -> Any:
         if self.eta == "auto":

@@ -445,7 +445,8 @@ def read(text: str) -> tuple[dict[str, Any], list[Entry]]:
     except ValueError:
         raise RunError(f"{FILE}, line 1: {head[:80]!r} is no header") from None
     parsed = [_parsed_line(line, number) for number, line in enumerate(lines, start=2) if line]
-    header |= {"accuracy": entry for entry in parsed if isinstance(entry, Accuracy)}
+    if accuracy := next((entry for entry in parsed if isinstance(entry, Accuracy)), None):
+        header["accuracy"] = accuracy
     return header, [entry for entry in parsed if isinstance(entry, Entry)]
 
 

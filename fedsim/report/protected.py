@@ -53,7 +53,7 @@ def _model(run: Result) -> dict[str, Any]:
 
 
 def _by_column(run: Result) -> dict[str, float]:
-    """Return the coefficients of a linear model in the units of its columns, if the guarantee covers the preparation."""
+    """Return the coefficients of a linear model in the units of its columns, if the guarantee covers these."""
     fitted = read_fitted(run.complete_folder)
     if fitted is None or fitted.uncovered or not fitted.preparation.columns:
         return {}

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedsim.privacy.statement import ADD_REMOVE, BUFFERS, SELECT
 from fedsim.results.migrations.tables_of_1 import table_defaults
 
 if TYPE_CHECKING:
@@ -19,11 +20,27 @@ if TYPE_CHECKING:
 def run(facts: Facts, files: Files) -> Facts:
     if "topology" in facts:  # The run has started.
         facts = facts | {"kept_rules": [*facts.get("kept_rules", ()), "literal_columns"]}
+    if steps := _uncovered_steps(facts):
+        facts = facts | {"non_private": facts.get("non_private", {}) | {"steps": steps}}
     return facts
 
 
 def study(facts: Facts, runs: Callable[[], list[Facts]]) -> Facts:
+    if facts.get("privacy") and (steps := sorted({step for one in runs() for step in _uncovered_steps(one)})):
+        facts = facts | {"privacy": facts["privacy"] | {"steps": steps}}
     return facts
+
+
+def _uncovered_steps(facts: Facts) -> list[str]:
+    """Return the steps that void the guarantee of a protecting run, including those that were not refused."""
+    if not facts.get("protects"):
+        return []
+    applies = {
+        SELECT: facts.get("tuned_on"),
+        ADD_REMOVE: facts.get("privacy", {}).get("relation") == "add_remove",
+        BUFFERS: facts.get("problem", {}).get("buffers"),
+    }
+    return [*dict.fromkeys([*facts.get("non_private", {}).get("steps", ()), *filter(applies.get, applies)])]
 
 
 def checkpoint(arrays: dict[str, Any]) -> dict[str, Any]:
