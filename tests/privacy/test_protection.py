@@ -131,9 +131,9 @@ UNCOVERED_KEYS = {  # the keys, the cells of one row, and the step in the error
     "missing": ({"missing": "mean", "ranges": {"ward": RANGES["ward"]}}, {"age": None}, "missing: mean"),
     "ranges": ({"ranges": {"age": [0, 100]}}, {}, "the categories of 'ward'"),
     "categorical": ({"categorical": ["site"], "drop": []}, {}, "the categories of 'site'"),
-    "keep_classes": ({"keep_classes": [0, 1]}, {}, "data.keep_classes removes before partition: iid"),
-    "held_out": ({"missing": "drop", "held_out": 0.25}, {"age": None}, "missing: drop removes before data.held_out"),
-    "validation": ({"missing": "mean", "validation": 0.25}, {"ill": None}, "mean removes before data.validation"),
+    "keep_classes": ({"keep_classes": [0, 1]}, {}, "the rows that data.keep_classes removes"),
+    "held_out": ({"missing": "drop", "held_out": 0.25}, {"age": None}, "the rows that missing: drop removes"),
+    "validation": ({"missing": "mean", "validation": 0.25}, {"ill": None}, "the rows that missing: mean removes"),
 }
 # These only say where the cells of each record are, or have their own tests below.
 OTHER_KEYS = {"file", "label", "drop", "features", "test", "inputs", "shape", "given", "dim", "sequence", "allow"}
@@ -190,7 +190,8 @@ def test_a_partition_that_reads_records_is_refused(partition):
 
 
 @pytest.mark.parametrize("ending", ["csv", "npz"])
-def test_sites_may_drop_rows_unless_a_random_split_follows(ending):
+def test_sites_may_not_drop_rows(ending):
+    """Their sizes are public, and would show whether one cell is empty."""
     for node in range(3):
         features = np.where((np.arange(N) == N - 1)[:, None] & (node == 1), np.nan, X)
         pd.DataFrame(features, columns=["a", "b"]).assign(y=Y).to_csv(f"{node}.csv", index=False)
@@ -199,9 +200,7 @@ def test_sites_may_drop_rows_unless_a_random_split_follows(ending):
         "kind": "logistic",
         "data": {"kind": ending, "file": f"{{node}}.{ending}", "label": "y", "missing": "drop", "normalise": "none"},
     }
-    assert fedsim.run(RUN, problem=problem).facts["protects"]
-    split = problem | {"partition": {"kind": "node", "held_out": 0.2}}
-    assert "removes before partition.held_out" in str(refusal(RUN | {"problem": split}))
+    assert "the rows that missing: drop removes" in str(refusal(RUN | {"problem": problem}))
 
 
 @pytest.mark.parametrize(("first", "keys", "step"), [(1, {}, "the largest index"), (0, {"dim": 2}, "the index 0")])
@@ -268,17 +267,22 @@ def test_one_command_turns_a_raw_table_into_a_protected_model(variants):
     assert fedsim.run(scenario, overrides=overrides).runs[0].facts["non_private"]["steps"] == []
 
 
-def test_a_search_does_not_start_from_a_constant_of_the_records():
-    """The selected step size is on the page, and would reveal L."""
+@pytest.mark.parametrize(
+    "study",
+    [
+        {"sweep": {"algorithm.eta": [0.1, 1]}, "select": {"metric": "loss"}},
+        {"baselines": [], "select": {"metric": "loss"}},
+    ],
+)
+def test_a_selection_is_refused_before_any_run(study):
+    with pytest.raises(fedsim.InputError, match=r"through select, .* set privacy\.secure_noise: false"):
+        fedsim.run(RUN | study | {"algorithm": {"kind": "dp_gd", "clip_grad": 1.0}}, folder="out")
+    assert not list(Path().rglob("ledger.jsonl"))
 
-    def first_cell(**cells):
-        patients(**cells).to_csv("t.csv", index=False)
-        scenario = on({"ranges": {"ward": RANGES["ward"]}, "normalise": "none"})
-        scenario |= {"algorithm": {"kind": "dp_gd", "clip_grad": 1.0}}
-        study = fedsim.run(scenario, baselines=[], select={"metric": "loss", "trials": 1})
-        return study.tuning.runs[0].facts["cell"]
 
-    assert first_cell() == first_cell(age=1e4)
+def test_add_remove_is_refused_in_favour_of_zero_out():
+    scenario = RUN | {"privacy": RUN["privacy"] | {"relation": "add_remove"}}
+    assert refusal(scenario).advice == {"privacy.relation": "zero_out"}
 
 
 # Classes
@@ -393,9 +397,7 @@ def text_of(page):
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="folders have no such modes")
-@pytest.mark.parametrize(
-    "study", [{}, {"seeds": 2}, {"sweep": {"algorithm.eta": [0.1, 1]}, "select": {"metric": "loss"}}]
-)
+@pytest.mark.parametrize("study", [{}, {"seeds": 2}, {"sweep": {"algorithm.eta": [0.1, 1]}}])
 def test_the_folder_is_only_for_its_owner(study):
     for name, privacy, mode in (("protects", RUN["privacy"], 0o700), ("simulates", SIMULATED, 0o755)):
         Path(name).mkdir()
@@ -416,10 +418,17 @@ def test_neighbouring_tables_have_equal_pages_and_exports_apart_from_the_model(s
         result = fedsim.run(on({"held_out_seed": seed}) | study, algorithm=sampling, seed=seed, name="a")
         page = write(result.folder).read_text(encoding="utf-8")
         assert cli("export", result.runs[0].folder, "m.pt", cwd=Path()).returncode == 0
-        without_model = re.sub(r"<tr><th scope=\"row\">x\[\d\].*", "", page)
+        without_model = re.sub(r"<tr><th scope=\"row\">coefficient of .*", "", page)
         shared.append([without_model, *(file.read_text() for file in sorted(Path().glob("m.pt.*.json")))])
     assert shared[0] == shared[1]
-    for text in ("1e-05)-DP", "x[3]", "gradients", "algorithm.clip_grad"):
+    for text in (
+        "1e-05)-DP",
+        "coefficient of ward=north",
+        "differential privacy",
+        "2.719 times as likely",
+        "gradients",
+        "algorithm.clip_grad",
+    ):
         assert text in page
     exported = json.loads(Path("m.pt.privacy.json").read_text())
     assert (exported["settings"]["algorithm"], exported["costs"]["gradients"]) == (sampling, 9)
