@@ -15,7 +15,7 @@ from fedsim.algorithms.a2cid2 import GossipSGD
 from fedsim.report.page import write
 from fedsim.results.folder import RunFolder, write_facts
 from fedsim.results.inputs import of_kind
-from fedsim.results.migrations import FORMAT, to_1
+from fedsim.results.migrations import FORMAT, to_1, with_defaults_of
 from fedsim.results.saved_scenarios import load_again
 from fedsim.topology.rates import build as rates
 from fedsim.topology.rates import cache
@@ -178,3 +178,22 @@ def test_stored_gossip_only_equalises_speeds_if_it_was_told_to(method, expected)
     """This holds for a section, and for an object that a script passes again."""
     run = as_of_format_0({"algorithm": method})
     assert (run.provided.algorithm or run.components["algorithm"]).equalise_speeds is expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", ["0.14.0", "0.15.0"])
+def test_a_stored_scenario_of_dadao_keeps_its_start_and_its_nu(version, tmp_path):
+    """This also holds for a new run from its file, which restores no parameters."""
+    stored = fedsim.load(unpack(f"{version}/events", tmp_path / "events"))
+    again = fedsim.run(stored.folder / "scenario.yaml", folder=tmp_path / "again")
+    for name in "init", "nu":
+        assert again.facts["parameters"][name] == stored.facts["parameters"][name]
+
+
+@pytest.mark.parametrize(
+    ("start", "init"),
+    [(None, "theorem4"), ([1.0, 2.0], "theorem4"), ([[1.0], [2.0]], "auto"), ({"kind": "normal"}, "auto")],
+)
+def test_a_stored_dadao_only_gets_theorem4_with_a_common_start(start, init, tmp_path):
+    sections = {"problem": {"kind": "quadratic"}, "algorithm": {"kind": "dadao", "init": "auto"}, "start": start}
+    assert with_defaults_of(1, sections, tmp_path)["algorithm"] == {"kind": "dadao", "init": init, "nu": "theorem4"}
