@@ -184,7 +184,7 @@ def test_stored_gossip_only_equalises_speeds_if_it_was_told_to(method, expected)
 @pytest.mark.parametrize("version", ["0.14.0", "0.15.0"])
 def test_a_stored_scenario_of_dadao_keeps_its_start_and_its_nu(version, tmp_path):
     """This also holds for a new run from its file, which restores no parameters."""
-    stored = fedsim.load(unpack(f"{version}/events", tmp_path / "events"))
+    stored = fedsim.load(unpack(f"{version}/interrupted/events", tmp_path / "events"))
     again = fedsim.run(stored.folder / "scenario.yaml", folder=tmp_path / "again")
     for name in "init", "nu":
         assert again.facts["parameters"][name] == stored.facts["parameters"][name]

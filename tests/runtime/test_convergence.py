@@ -266,7 +266,7 @@ def test_dadao_takes_nu_from_the_mean_objective_if_a_node_is_flat():
     p = prepared_run(small | {"algorithm": {"kind": "dadao"}})
     assert p.algorithm.nu == pytest.approx(np.linalg.eigvalsh(X.T @ X / len(X))[0], rel=0.01)
     assert p.algorithm.guarantee(p.setting) is None
-    (facts,) = fedsim.check(small, algorithm={"kind": "dadao"}).facts["variants"]
+    (facts,) = fedsim.check(small, algorithm={"kind": "dadao"})
     assert "mean objective" in str(facts["constants"])
     assert not facts["warnings"]
 
