@@ -70,10 +70,13 @@ def _findings(
     advised = overrides_of(findings)
     if f"sweep.{LR}" in advised:
         del provisional[LR]
-    if RANGES in advised:  # The ranges fill missing cells other than labels, and allow constant columns.
+    table = table_of(prepared)
+    lacks_labels = table is not None and "missing: mean" in table.data.removed
+    if RANGES in advised:  # The ranges allow constant columns.
         provisional.pop(CONSTANT, None)
-        if (table := table_of(prepared)) and "missing: mean" not in table.data.removed:
-            provisional.pop("problem.data.missing", None)
+    # They also fill missing cells other than labels. A run on secret records must not remove those.
+    if prepared.scenario.has_secret_records or (RANGES in advised and not lacks_labels):
+        provisional.pop("problem.data.missing", None)
     if remaining := {key: value for key, value in provisional.items() if key not in advised}:
         findings.insert(0, Finding("the run cannot start without further keys", remaining))
     # The error has named the method's own key. Only `lr` can also create a section such as `optimiser`.
