@@ -5,7 +5,14 @@
 const COLOURS = ["#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000", "#882255"];
 const GREY = "#b9c1cc";
 const DASHES = [[], [9, 4], [10, 3, 2, 3], [2, 3]];
-const LEVEL_LABEL = { text_align: "right", x_offset: -4, y_offset: -2, text_color: "#8b95a4" };
+const LEVEL_LABEL = {
+  text_align: "right",
+  x_offset: -4,
+  y_offset: -2,
+  text_color: "#5a6678",
+  background_fill_color: "#fff",
+  background_fill_alpha: 0.9,
+};
 const MARKERS = ["circle", "square", "triangle", "diamond"];
 // The colours of small to large errors, as in `fedsim plot --graph`.
 const HEAT = [
@@ -24,6 +31,7 @@ const HEAT = [
 const FONT = getComputedStyle(document.body).fontFamily;
 const PANELS = 3;
 const PINNED_ROWS = 3;
+const NAMED = 3; // the busiest edges and the worst nodes under a graph
 const STARS = 8; // on a curve that stands out
 const SLIDE = { width: 1600, height: 900, zoom: 2 }; // A saved figure has this size, and so much larger type and marks.
 const EVEN = 0.7; // If every edge has this share of the largest traffic, the traffic counts as even.
@@ -49,8 +57,8 @@ const lookOf = (item) => ({
   width: item.standsOut ? 4.4 : 2.6,
 });
 const view = () => data.views.find((one) => one.title === $("view").value) ?? data.views[0];
-const isTicked = (variant) =>
-  state.ticked.get(variant.name.replace(/†$/, "")) ?? (variant.look < COLOURS.length && !variant.sameAs);
+const choiceOf = (variant) => state.ticked.get(variant.name.replace(/†$/, ""));
+const isTicked = (variant) => choiceOf(variant) ?? (variant.look < COLOURS.length && !variant.sameAs);
 const ticked = () => view()?.variants.filter(isTicked) ?? [];
 
 function extent(values) {
@@ -182,21 +190,33 @@ function figureOf(x, y, layers, options, zoom = 1) {
   return [figure, renderers];
 }
 
-// Draws a chart. If the axes are the same, only the rows are replaced, so that the figure keeps its zoom. `keys` are
-// the entries of the legend of a saved figure.
-function plot(id, x, y, layers, keys) {
-  const key = JSON.stringify([x, y]);
+const rangesOf = ({ figure, x, y }) => [
+  [figure.x_range, x.range],
+  [figure.y_range, y.range],
+];
+
+function resetZoom(chart) {
+  for (const [shown, [start, end]] of rangesOf(chart)) shown.setv({ start, end });
+}
+
+// Draws a chart. If the axes have the same meaning, only the rows are replaced, and the reader's zoom stays. A saved
+// figure gets a legend with the entries `keys`, and the sentences `notes`.
+function plot(id, x, y, layers, keys, notes = []) {
+  const key = JSON.stringify([view()?.title, ...[x, y].map(({ range, ...meaning }) => meaning)]);
   const before = state.figures[id];
   if (before?.key === key) {
+    const isZoomed = rangesOf(before).some(([shown, [start, end]]) => shown.start !== start || shown.end !== end);
     for (const [k, [, rows]] of layers.entries()) before.sources[k].data = columnsOf(rows);
-    Object.assign(before, { layers, keys });
+    Object.assign(before, { x, y, layers, keys, notes });
+    if (!isZoomed) resetZoom(before);
     return;
   }
   // A finger must scroll the page.
   const tools = matchMedia("(pointer: coarse)").matches ? [] : [new Bokeh.BoxZoomTool()];
   const [figure, renderers] = figureOf(x, y, layers, { sizing_mode: "stretch_both", tools });
   figure.add_tools(new Bokeh.HoverTool({ tooltips: "@tip", renderers: renderers.slice(-1) }));
-  const chart = { key, figure, x, y, layers, keys, sources: renderers.map((renderer) => renderer.data_source) };
+  const sources = renderers.map((renderer) => renderer.data_source);
+  const chart = { key, figure, x, y, layers, keys, notes, sources };
   // A figure is only replaced when it is complete. Otherwise, quick changes would leave two of them.
   chart.shown = (before?.shown ?? Promise.resolve()).then(async (old) => {
     old?.remove();
@@ -208,12 +228,13 @@ function plot(id, x, y, layers, keys) {
 }
 
 function download(ending, href) {
-  make("a", { download: `${data.name}${ending}`, href }).click();
+  const panel = view()?.title ? `-${view().title.replace(/[^\p{L}\p{N}.+-]+/gu, "-")}` : "";
+  make("a", { download: `${data.name}${panel}${ending}`, href }).click();
 }
 
 // Saves a chart with its present zoom and a legend, in the size of a slide.
 async function saveFigure(id) {
-  const { figure: shown, x, y, layers, keys } = state.figures[id];
+  const { figure: shown, x, y, layers, keys, notes } = state.figures[id];
   const { width, height, zoom } = SLIDE;
   const visible = (axis, { start, end }) => ({ ...axis, range: [start, end] });
   const axes = [visible(x, shown.x_range), visible(y, shown.y_range)];
@@ -227,6 +248,11 @@ async function saveFigure(id) {
   const row = Math.min(16 * zoom, Math.floor((0.8 * height) / items.length));
   const sizes = { label_text_font_size: `${0.75 * row}px`, glyph_width: 2 * row, glyph_height: row, label_height: row };
   figure.add_layout(new Bokeh.Legend({ items, label_text_font: FONT, border_line_color: null, ...sizes }), "right");
+  const dagger = keys.some(({ name }) => name.endsWith("†")) ? ["† Better values may lie beyond those tried."] : [];
+  for (const text of [...notes, ...dagger]) {
+    const type = { text_font: FONT, text_font_size: `${11 * zoom}px`, text_font_style: "normal" };
+    figure.add_layout(new Bokeh.Title({ text, ...type, text_color: "#5a6678" }), "below");
+  }
   const stage = make("div", { style: "position: fixed; left: 100vw; top: 0" });
   document.body.append(stage);
   const view = await Bokeh.Plotting.show(figure, stage);
@@ -250,7 +276,6 @@ function drawCurves() {
   };
   const drawn = view().variants.filter((variant) => curveOf(variant)?.line);
   const lines = drawn.filter(isTicked).map(lineOf).reverse();
-  const others = drawn.filter((one) => !isTicked(one) && !one.sameAs && one.look >= COLOURS.length).map(lineOf);
   const broken = ticked().flatMap((variant) =>
     (curveOf(variant)?.broken ?? []).map(([x, y], k) => ({
       ...lookOf(variant),
@@ -260,7 +285,8 @@ function drawCurves() {
       y: listed(y),
     })),
   );
-  const all = [...lines, ...broken, ...others];
+  // An empty chart keeps the axes of all variants.
+  const all = lines.length || broken.length ? [...lines, ...broken] : drawn.map(lineOf);
   const costs = all.flatMap((line) => line.x.slice(scale.includes("x") ? 1 : 0));
   const x = axisOf(label(cost), costs, scale.includes("x"));
   // A variant without this cost, such as local training against bytes, is a level line at its final value.
@@ -282,7 +308,9 @@ function drawCurves() {
     };
   });
   const point = (line, k, size) => {
-    const tip = `${line.name}: ${number(line.y[k])} at ${number(line.x[k])}`;
+    // The seeds may end at different costs, so the last point need not be the median of their final values.
+    const median = line.low?.[k] < line.high?.[k] ? ", the median of the seeds at this cost" : "";
+    const tip = `${line.name}: ${number(line.y[k])} at ${number(line.x[k])}${median}`;
     return { x: line.x[k], y: line.y[k], colour: line.colour, fill: line.colour, marker: line.marker, size, tip };
   };
   const sizeOf = (line, k) => {
@@ -305,9 +333,7 @@ function drawCurves() {
   $("left-out-values").hidden = !(y.type === "log" && values.some((value) => value < 0));
   $("curves").ariaLabel = `${label(metric)} against ${label(cost)}. The table next to it has the final values.`;
   const layers = [
-    ["multi_line", others, { line_color: GREY, line_alpha: 0.45 }],
     ["multi_line", level, { line_color: "#8b95a4", line_dash: "12 3 2 3 2 3" }],
-    ["text", levelLabels, { ...LEVEL_LABEL, text: field("text") }],
     ["patches", bands, { fill_color: field("colour"), fill_alpha: 0.16, line_color: null }],
     ["multi_line", broken, { line_color: field("colour"), line_width: 1.5 }],
     [
@@ -315,6 +341,7 @@ function drawCurves() {
       lines,
       { line_color: field("colour"), line_dash: field("dash"), line_width: field("width"), line_join: "round" },
     ],
+    ["text", levelLabels, { ...LEVEL_LABEL, text: field("text") }],
     ["scatter", crosses, { ...POINTS, line_width: 2.5 }],
     ["scatter", points, POINTS],
   ];
@@ -330,7 +357,9 @@ const unbroken = (text) =>
 function saveTable([, ...columns], variants) {
   const quoted = (text) => `"${text.replace(/^[=+\-@\t\r]/, "'$&").replaceAll('"', '""')}"`;
   const heads = columns.flatMap(({ title }) => [title, `${title}, lower quartile`, `${title}, upper quartile`]);
+  const panel = view().title ? [view().title] : [];
   const rows = variants.map((variant) => [
+    ...panel,
     variant.name,
     ...columns.flatMap(({ of }) => {
       const [median, text, , lower, upper] = of(variant) ?? [];
@@ -338,8 +367,17 @@ function saveTable([, ...columns], variants) {
     }),
   ]);
   const line = (cells) => `${cells.map((cell) => (typeof cell === "string" ? quoted(cell) : cell)).join(",")}\r\n`;
-  const text = [["variant", ...heads], ...rows].map(line).join("");
+  const text = [[...panel.map(() => "panel"), "variant", ...heads], ...rows].map(line).join("");
   download(".csv", `data:text/csv;charset=utf-8,${encodeURIComponent(`\ufeff${text}`)}`);
+}
+
+// Returns the text of a median, with further digits if other medians of its column would look the same.
+function distinctText([median, text], cells) {
+  const differs = (digits) => (other) => other.toPrecision(digits) !== median.toPrecision(digits);
+  const twins = cells.filter((cell) => cell?.[1] === text && cell[0] !== null).map(([other]) => other);
+  const others = median === null ? [] : twins.filter(differs(8));
+  const digits = others.length && [4, 5, 6, 7, 8].find((digits) => others.every(differs(digits)));
+  return digits && Math.abs(median) < 1e3 ? median.toPrecision(digits) : text;
 }
 
 function drawTable() {
@@ -390,8 +428,9 @@ function drawTable() {
     };
     const box = make("input", { type: "checkbox", checked: isTicked(variant), onchange });
     box.style.accentColor = colourOf(variant);
-    const cells = columns.slice(1).map(({ of }) => {
-      const [, median, quartiles] = of(variant) ?? [null, "–", ""];
+    const cells = columns.slice(1).map(({ of }, place) => {
+      const [value, text, quartiles] = of(variant) ?? [null, "–", ""];
+      const median = place ? text : distinctText([value, text], variants.map(of));
       const below = quartiles ? [" ", make("small", {}, ...unbroken(quartiles))] : [];
       return make("td", { className: "number" }, ...unbroken(median), ...below);
     });
@@ -432,10 +471,12 @@ function areAlike(graphs) {
 
 // Creates a panel for the first variants with frames, and gives the slider all their rounds.
 function setUpGraph() {
-  const framed = ticked().filter((variant) => variant.graph);
+  const hasFrames = ticked().some((variant) => variant.graph);
+  const framed = (hasFrames ? ticked() : (view()?.variants ?? [])).filter((variant) => variant.graph);
   const isOne = framed.length > 1 && areAlike(framed.map((variant) => variant.graph));
   const variants = framed.slice(0, isOne ? 1 : PANELS).sort((a, b) => a.look - b.look);
-  $("alike").hidden = !isOne;
+  $("alike").hidden = !isOne || !hasFrames;
+  $("unframed").hidden = hasFrames;
   $("panels").classList.toggle("one", isOne);
   $("graph").hidden = !variants.length;
   state.graphs = variants.map((variant) => {
@@ -449,8 +490,9 @@ function setUpGraph() {
     ];
     const title = make("strong", {}, variant.name);
     title.style.color = colourOf(variant);
-    const figure = make("figure", {}, make("figcaption", {}, title, facts), canvas);
-    return { ...variant.graph, ...Object.fromEntries(arrays), canvas, facts, figure };
+    const extremes = make("p", { className: "note" });
+    const figure = make("figure", {}, make("figcaption", {}, title, facts), canvas, extremes);
+    return { ...variant.graph, ...Object.fromEntries(arrays), canvas, facts, extremes, figure };
   });
   $("panels").replaceChildren(...state.graphs.map((graph) => graph.figure));
   if (!variants.length) return;
@@ -491,6 +533,7 @@ function drawGraphs() {
     // Runs have their frames at different moments, and some end earlier.
     const when = moment === graph.clock[k] ? "" : ` (${graph.unit}\u00a0${clockText(graph.clock[k])})`;
     graph.facts.textContent = `mean error ${errorText(mean)}, ${number(graph.spent[k])} ${graph.cost}${when}`;
+    graph.extremes.textContent = extremesText(graph, frames[place]);
     paint(graph, frames[place], (error) => heat((error - low) / (high - low)), most, isEven);
   });
   const distinct = (name) => [...new Set(state.graphs.map((graph) => graph[name]))].join(" or ");
@@ -503,6 +546,24 @@ function drawGraphs() {
   const cross = state.graphs.some((graph) => graph.byzantine.length) ? " A cross marks a Byzantine node." : "";
   $("graph-note").textContent =
     `Width: traffic, up to ${number(most)} bytes on an edge. Seed ${distinct("seed")}.${cross}`;
+}
+
+const nodeName = (graph, node) => graph.names[node] ?? node;
+const endsOf = (graph, e) => [graph.edges[2 * e], graph.edges[2 * e + 1]];
+const edgeName = (graph, e) => `${nodeName(graph, endsOf(graph, e)[0])} – ${nodeName(graph, endsOf(graph, e)[1])}`;
+
+// Names the busiest edges and the worst honest nodes of a frame, for readers without a mouse.
+function extremesText(graph, { bytes, errors }) {
+  // An error that is not a number is the worst.
+  const size = (value) => (Number.isNaN(value) ? Infinity : value);
+  const descending = (values) => [...values.keys()].sort((a, b) => size(values[b]) - size(values[a]) || 0);
+  const [least, most] = extent(bytes);
+  const edges = descending(bytes).slice(0, NAMED);
+  const nodes = descending(errors).filter((node) => !graph.byzantine.includes(node));
+  const busiest = edges.map((e) => `${edgeName(graph, e)} (${number(bytes[e])} bytes)`).join(", ");
+  const worst = nodes.slice(0, NAMED).map((node) => `${nodeName(graph, node)} (${errorText(10 ** errors[node])})`);
+  const traffic = least === most ? `Each edge has ${number(most)} bytes.` : `Busiest edges: ${busiest}.`;
+  return `${bytes.length ? traffic : ""} Worst nodes: ${worst.join(", ")}.`;
 }
 
 // Draws one frame on the canvas of a panel. A canvas keeps the slider fast for thousands of edges.
@@ -521,7 +582,6 @@ function paint(graph, frame, colour, most, isEven) {
     width / 2 + zoom * (xs[node] - (left + right) / 2),
     height / 2 - zoom * (ys[node] - (bottom + top) / 2),
   ];
-  const nameOf = (node) => graph.names[node] ?? node;
   pen.lineCap = "round";
   frame.bytes.forEach((bytes, e) => {
     const share = most > 0 ? bytes / most : 0;
@@ -544,7 +604,7 @@ function paint(graph, frame, colour, most, isEven) {
   if (n <= 24) {
     pen.fillStyle = "#16202c";
     for (const node of xs.keys()) {
-      pen.fillText(nameOf(node), Math.min(Math.max(at(node)[0], 30), width - 30), at(node)[1] - radius - 6);
+      pen.fillText(nodeName(graph, node), Math.min(Math.max(at(node)[0], 30), width - 30), at(node)[1] - radius - 6);
     }
   }
   for (const node of graph.byzantine) {
@@ -554,12 +614,19 @@ function paint(graph, frame, colour, most, isEven) {
     pen.stroke(new Path2D(`M${x - arm} ${y - arm}l${2 * arm} ${2 * arm}m0 ${-2 * arm}l${-2 * arm} ${2 * arm}`));
   }
   canvas.onmousemove = ({ offsetX, offsetY }) => {
-    const node = xs.findIndex((_, k) => Math.hypot(at(k)[0] - offsetX, at(k)[1] - offsetY) <= radius + 2);
-    const ends = (e) => [edges[2 * e], edges[2 * e + 1]];
-    const edge = frame.bytes.findIndex((_, e) => distanceToLine([offsetX, offsetY], ...ends(e).map(at)) <= 4);
-    canvas.title = edge < 0 ? "" : `edge ${ends(edge).map(nameOf).join(" – ")}: ${number(frame.bytes[edge])} bytes`;
-    if (node >= 0) canvas.title = `node ${nameOf(node)}: ${errorText(10 ** frame.errors[node])}`;
+    const toNodes = xs.map((_, node) => Math.hypot(at(node)[0] - offsetX, at(node)[1] - offsetY));
+    const toEdges = frame.bytes.map((_, e) => distanceToLine([offsetX, offsetY], ...endsOf(graph, e).map(at)));
+    const node = nearest(toNodes, radius + 2);
+    const edge = nearest(toEdges, 5);
+    canvas.title = edge < 0 ? "" : `edge ${edgeName(graph, edge)}: ${number(frame.bytes[edge])} bytes`;
+    if (node >= 0) canvas.title = `node ${nodeName(graph, node)}: ${errorText(10 ** frame.errors[node])}`;
   };
+}
+
+// Returns the index of the least distance within reach, or -1. In a tie, the last item is painted on top.
+function nearest(distances, reach) {
+  const [least] = extent(distances);
+  return least <= reach ? distances.lastIndexOf(least) : -1;
 }
 
 function distanceToLine([x, y], [x0, y0], [x1, y1]) {
@@ -637,7 +704,8 @@ function drawTuning() {
   const { isSearch } = data.tuning;
   const isHidden = (cell) => {
     const variant = view()?.variants.find((one) => one.method === cell.method);
-    return Boolean(variant) && !isTicked(variant);
+    // A grid shows all of its cells until the reader hides one.
+    return Boolean(variant) && (isSearch ? !isTicked(variant) : choiceOf(variant) === false);
   };
   const visible = data.tuning.cells.filter(
     (cell) => (!cell.view || !view()?.title || cell.view === view().title) && !isHidden(cell),
@@ -706,14 +774,14 @@ function drawTuning() {
     ["scatter", rings, { size: field("size"), fill_color: null, line_color: field("colour"), line_width: 2 }],
     ["scatter", points, { ...POINTS, fill_alpha: 0.8, line_width: 1.3 }],
   ];
-  plot("tuning-chart", x, y, layers, methods.map(keyOfPoints));
   const notes = [
     isMissed && "No cell has reached the target, so these values decided.",
     rings.length && "A ring marks the selected cell.",
     shown.some((cell) => cell.pruned) && "Hollow cells were pruned, and show their value then.",
     points.some((point) => point.marker === "x") && "A cross has no value, was ended early, or is off the scale.",
-  ];
-  $("tuning-note").replaceChildren(...legend(methods), notes.filter(Boolean).join(" "));
+  ].filter(Boolean);
+  plot("tuning-chart", x, y, layers, methods.map(keyOfPoints), notes);
+  $("tuning-note").replaceChildren(...legend(methods), notes.join(" "));
 }
 
 function drawFigures() {
@@ -774,13 +842,16 @@ for (const select of document.querySelectorAll("select")) {
 }
 for (const button of document.querySelectorAll("[data-save]")) button.onclick = () => saveFigure(button.dataset.save);
 for (const button of document.querySelectorAll("[data-reset]")) {
-  button.onclick = () => state.figures[button.dataset.reset].figure.reset.emit();
+  button.onclick = () => resetZoom(state.figures[button.dataset.reset]);
 }
 $("slider").oninput = drawGraphs;
 $("play").onclick = togglePlay;
 addEventListener("resize", drawGraphs);
 addEventListener("beforeprint", () => {
-  for (const details of document.querySelectorAll("#details > details")) details.open = true;
+  for (const details of document.querySelectorAll("#details > details:not([open])")) {
+    details.open = true;
+    addEventListener("afterprint", () => details.removeAttribute("open"), { once: true });
+  }
   // Bokeh would only adapt its charts to the paper after the print, so it gets copies of them.
   for (const [id, { view }] of Object.entries(state.figures)) {
     $(id).querySelector(":scope > canvas")?.remove();

@@ -34,6 +34,7 @@ from fedsim.results.labels import Labels, labelled
 from fedsim.results.ownership import refuse_as_output, refuse_unsafe_folder
 from fedsim.results.protected import protects
 from fedsim.results.result import Result, StudyResult, load, with_runs
+from fedsim.scenario.load import UNNAMED
 
 FILE = PAGE
 
@@ -68,7 +69,10 @@ def write(
 
 def html(result: Result | StudyResult, labels: Labels | None = None, metrics: bool = False) -> str:
     """Return the page. It does not depend on the date or the machine, so equal folders give equal pages."""
-    result = labelled([with_runs(result)], labels)[0]
+    result = with_runs(result)
+    if not labels and {run.variant for run in result.runs} == {UNNAMED}:
+        labels = {UNNAMED: _name_of(result)}
+    result = labelled([result], labels)[0]
     if protects(result) and not metrics:
         return _templates().get_template("protected.html").render(**protected.contents(result)) + "\n"
     study_answer = answer(result)
@@ -111,7 +115,7 @@ def live_data(study_answer: Answer, details: str) -> dict[str, Any]:
     macros = _macros()
     result = study_answer.result
     tuning = result.tuning
-    name = result.facts.get("name") or result.folder.name
+    name = _name_of(result)
     select = result.facts.get("select") or {}
     swept = _swept_study(result)
     all_runs = [*(tuning.runs if tuning else []), *result.runs]
@@ -159,6 +163,12 @@ def live_data(study_answer: Answer, details: str) -> dict[str, Any]:
         "rest": details,
     }
     return {**numbers, "name": name, "hasEnded": has_ended, "html": {key: str(text) for key, text in sections.items()}}
+
+
+def _name_of(result: Result | StudyResult) -> str:
+    """Return the name of a result's scenario, or that of its folder if it has none."""
+    name = result.facts.get("name") or UNNAMED
+    return result.folder.resolve().name if name == UNNAMED else name
 
 
 def details_of(study_answer: Answer, with_figures: bool = True) -> str:

@@ -18,6 +18,7 @@ import fedsim
 from fedsim.report.page import html, page_of, write
 from fedsim.report.watch import Watch
 from fedsim.results.folder import write_facts
+from fedsim.results.frames import read_frames
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 QUIET = "background-networking", "component-update", "sync", "quic", "gpu"
@@ -276,6 +277,76 @@ def test_a_plain_grid_has_the_colours_of_its_curves_and_the_graph_has_tooltips(b
         }""")
         assert "edge 0 – 1: 960 bytes" in titles
         assert sum(title.startswith("node") for title in titles) == 6
+
+
+@pytest.mark.slow
+def test_tooltips_and_the_line_under_a_graph_name_the_right_items(browser, tmp_path):
+    """The edges of this dense graph come close to each other. The reference is the file of frames."""
+    topology = {"kind": "random_geometric", "n": 30, "radius": 0.4}
+    gossip = {"algorithm": {"kind": "dadao"}, "schedule": {"horizon": 30}}
+    result = fedsim.run(RING | gossip | {"name": "dense", "topology": topology}, folder=tmp_path)
+    frames = read_frames(result.folder)
+    with opened(browser, write(result).resolve().as_uri()) as page:
+        edges, nodes = page.evaluate("""() => {
+            const { prototype } = CanvasRenderingContext2D, { arc, moveTo, lineTo } = prototype;
+            const centres = [], ends = [], { canvas } = state.graphs[0];
+            prototype.arc = (x, y) => centres.push([x, y]);
+            prototype.moveTo = prototype.lineTo = (x, y) => ends.push([x, y]);
+            drawGraphs();
+            Object.assign(prototype, { arc, moveTo, lineTo });
+            const at = ([offsetX, offsetY]) => (canvas.onmousemove({ offsetX, offsetY }), canvas.title);
+            const middle = (k) => [0, 1].map((axis) => (ends[k][axis] + ends[k + 1][axis]) / 2);
+            const middles = [...ends.keys()].filter((k) => k % 2 === 0).map(middle);
+            return [middles.map(at), centres.map(at)];
+        }""")
+        line = page.inner_text("#panels .note")
+    assert [title.partition(":")[0] for title in nodes] == [f"node {node}" for node in range(30)]
+    assert all(
+        title.startswith((f"edge {i} – {j}:", "node")) for title, (i, j) in zip(edges, frames.edges, strict=True)
+    )
+    assert sum(title.startswith("edge") for title in edges) > len(edges) / 2
+    assert line.startswith("Busiest edges: {} – {} (".format(*frames.edges[frames.bytes[-1].argmax()]))
+    assert f"Worst nodes: {frames.log_error[-1].argmax()} (" in line
+
+
+@pytest.mark.slow
+def test_a_grid_shows_all_cells_and_hiding_a_variant_only_removes_its_curve(browser, tmp_path):
+    """The zoom and the graph stay. The consensus error starts at 0, which does not stretch its axis."""
+    variants = {name: {"algorithm": {"kind": name}} for name in ("nids", "extra", "decentralized_sgd")}
+    grid = {"algorithm.eta": [0.01, 0.02, 0.04, 50]}
+    result = fedsim.sweep(RING | {"name": "many", "variants": variants}, sweep=grid, folder=tmp_path)
+    with opened(browser, write(result).resolve().as_uri()) as page:
+        assert sorted(page.evaluate(DRAWN)["tuning-chart"]["x"]) == sorted(3 * grid["algorithm.eta"])
+        page.select_option("#metric", "consensus")
+        least = min(run.column("consensus")[1:].min() for run in result.runs)
+        assert page.evaluate(TICKS, "curves")[1]["start"] > least / 100
+        page.evaluate("state.figures.curves.figure.x_range.setv({ start: 10, end: 50 })")
+        while (box := page.locator("#ranking input:checked").first).count():
+            box.click()
+            assert [page.evaluate(TICKS, "curves")[0][end] for end in ("start", "end")] == [10, 50]
+            assert page.is_visible("#graph")
+        assert not page.evaluate("state.figures.curves.layers.flatMap(([, rows]) => rows.filter((row) => row.name))")
+        page.click("[data-reset=curves]")
+        assert page.evaluate(TICKS, "curves")[0]["end"] > 100
+
+        n_open = page.locator("details[open]").count()
+        page.evaluate("['beforeprint', 'afterprint'].forEach((name) => dispatchEvent(new Event(name)))")
+        assert page.locator("details[open]").count() == n_open
+    tame = fedsim.run(RING | {"name": "tame"}, folder=tmp_path / "tame")
+    bottom, _ = fedsim.plot(tame, metric="consensus").figure.axes[0].get_ylim()
+    assert 0.5 < bottom / tame.column("consensus")[1:].min() < 1
+
+
+@pytest.mark.slow
+def test_close_values_get_more_digits_and_an_unnamed_scenario_the_name_of_its_folder(browser, tmp_path):
+    """With three digits, the order of the table could not be read."""
+    runs = [(name, 0, [9, end]) for name, end in (("a", 0.21001), ("b", 0.21012), ("c", 0.5))]
+    with opened(browser, write(written_results.study(tmp_path / "close", runs)).resolve().as_uri()) as page:
+        assert page.locator("#ranking td:nth-child(2)").all_inner_texts() == ["0.2100", "0.2101", "0.5"]
+    unnamed = {name: section for name, section in RING.items() if name != "name"}
+    result = fedsim.sweep(unnamed, sweep=GRID, select={"metric": "distance", "seeds": 1}, folder=tmp_path / "mine")
+    with opened(browser, write(result).resolve().as_uri()) as page:
+        assert (page.title(), page.inner_text("#ranking label")) == ("mine", "mine†")
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from fedsim.results.comparison.curves import (
     broke_off,
     has_log_axis,
     initial_size,
+    known_values,
     lacks_cost,
     observed,
     rounding_level,
@@ -165,17 +166,21 @@ def default_limits(runs: Sequence[Result], metric: str) -> tuple[float | None, f
     """Return `(bottom, top)` of a metric's axis. None leaves a limit automatic.
 
     If the metric grows by more than `BLOW_UP_FACTOR`, the top is ten times its initial magnitude. If a logarithmic axis
-    would show rounding errors, the bottom is their level, rounded down to a power of ten.
+    would show rounding errors, the bottom is their level, rounded down to a power of ten. Zeros at the start, as of the
+    consensus error, do not count.
     """
     values = np.concatenate([run.column(metric) for run in runs])
     initial_magnitude = max(abs(float(run.column(metric)[0])) for run in runs)
     has_blown_up = initial_magnitude > 0 and np.nanmax(np.abs(values)) > BLOW_UP_FACTOR * initial_magnitude
     top = 10.0 * initial_magnitude if has_blown_up else None
 
+    if not has_log_axis(runs, metric):
+        return None, top
     rounding_error = max(rounding_level(run, metric) for run in runs)
-    has_rounding_errors = has_log_axis(runs, metric) and rounding_error > 0 and np.nanmin(values) < rounding_error
-    bottom = float(10.0 ** np.floor(np.log10(rounding_error))) if has_rounding_errors else None
-    return bottom, top
+    least = min(float(np.trim_zeros(known_values(run, metric), "f").min()) for run in runs)
+    if least < rounding_error:
+        return float(10.0 ** np.floor(np.log10(rounding_error))), top
+    return (0.8 * least if least > np.nanmin(values) else None), top
 
 
 def is_spread_out(runs: Sequence[Result], cost: str) -> bool:

@@ -4,6 +4,7 @@ import json
 from unittest import mock
 
 import pytest
+from support.launching import cli
 from support.written_results import study
 from typer.testing import CliRunner
 
@@ -93,6 +94,13 @@ def test_the_claim_is_printed_as_a_statement_of_the_scenario(tmp_path, arguments
     scenario = STUDY | {"claim": "Longer steps\nare faster.", "short": {"schedule.horizon": 2}}
     output = run_command(tmp_path, scenario, *arguments).stdout
     assert f"claim    {subject} states: Longer steps are faster.\n\nBy the final distance" in output
+
+
+def test_a_repeated_study_keeps_the_caveat_on_its_claim(tmp_path):
+    """Its folder contains the overrides."""
+    fedsim.run(STUDY | {"claim": "It works."}, overrides=["seed=1"], folder=tmp_path / "first")
+    output = cli("run", "first", "--folder", "again", "--no-plot", cwd=tmp_path).stdout
+    assert "The full, unchanged scenario states: It works." in output
 
 
 def test_a_study_with_a_diverging_variant_prints_its_answer_and_the_error_once(tmp_path):
