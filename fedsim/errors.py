@@ -40,12 +40,14 @@ class InputError(FedsimError, ValueError):
 
     Attributes:
         placed: whether the message already contains file and line.
+        path: the key that the message began with before it was placed.
         mistakes: errors in keys of a scenario, each with the path of the key and a description.
         remedy: overrides that get past this error. `study/refusals.py` completes them, and fits them to the problem.
     """
 
     exit_code = 2
     placed = False
+    path: tuple[str, ...] = ()
     mistakes: Sequence[Mistake] = ()
     remedy: Mapping[str, Any] = {}
 

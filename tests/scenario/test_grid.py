@@ -122,6 +122,18 @@ def test_edges_of_a_grid_are_noticed():
     assert at(10.0) == ["a.eta at its upper end 10"]
 
 
+def test_a_natural_limit_and_a_key_that_never_varied_are_no_edges():
+    """A penalty is at least 0, a share at most 1, and a count is a whole number from 1."""
+    axes = axes_of({"l2": [0.0, 0.1], "share": [0.5, 1], "count": [1, 5], "eta": [1, 10]})
+    is_valid = lambda c: c["l2"] >= 0 and c["share"] <= 1 and c["count"] in range(1, 99) and c["eta"] > 0
+    low, high = {"l2": 0.0, "share": 1, "count": 1, "eta": 1}, {"l2": 0.1, "share": 1, "count": 5, "eta": 1}
+    assert edge_descriptions(low, axes, is_valid=is_valid) == ["eta at its lower end 1"]
+    assert edge_descriptions(high, axes, [low, high], is_valid) == [
+        "l2 at its upper end 0.1",
+        "count at its upper end 5",
+    ]
+
+
 def test_the_command_line_tells_axes_from_overrides():
     """Commas outside of brackets make an axis, `log:` a range, anything else overrides; lists stay values."""
     texts = ["algorithm.eta=0.01,0.1", "algorithm.gamma=log:1e-3,1,4", "seed=3", "problem.hidden=[32,16]"]
