@@ -102,7 +102,7 @@ class Events:
 
     def resume(self):
         if self.project.is_probed:
-            self.project.constant = "({} + 0 * STARTED)"
+            self.project.constant = "({} + 0 * len(STARTED))"
         self.interrupt()
         result = self.resumed()
         whole = fedsim.run(self.project.start()).runs[0]

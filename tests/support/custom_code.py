@@ -47,7 +47,7 @@ BY_USERS = PRIVATE | {  # needs no gradients of single records
 
 HEAD = """\
 import os, time
-STARTED = time.time()
+STARTED = str(time.time())
 from argparse import Namespace
 from dataclasses import dataclass
 import numpy as np

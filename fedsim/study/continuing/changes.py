@@ -49,12 +49,14 @@ def continued(run: Result, scenario: Scenario, folder: Path, cache: dict[str, An
     """
     before, now = run.facts["inputs"], present_inputs(run, scenario)
 
-    def accepted_parts() -> list[str]:
-        parts = differing(before, now)
+    def accepted_parts(postponed_kind: str = "") -> list[str]:
+        parts = [part for part in differing(before, now) if kind_of(part) != postponed_kind]
         refuse_changes(folder, [part for part in parts if not (accepts_changes and is_acceptable(part))])
         return parts
 
-    parts = on_root(accepted_parts)  # A changed file may not even be readable, so this comes before the problem.
+    # A changed file may not even be readable, so this comes before the problem. The error about changed numbers waits
+    # for the probe, which decides whether it may advise to accept them.
+    parts = on_root(lambda: accepted_parts("numbers" if needs_problem(run.facts) else ""))
     if needs_problem(run.facts):
         solved = with_stored_solutions(scenario, folder)
         p = prepare(solved, cache)
