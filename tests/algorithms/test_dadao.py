@@ -20,13 +20,13 @@ VARIABLES = ("x", "xt", "y", "yt", "z", "zt")
 
 @pytest.mark.parametrize(
     ("graph", "start"),
-    in_turn([*GRAPHS], [(1.0, "theorem4"), (0.2, "theorem4"), (3.0, "local"), (1.0, "authors_code")]),
+    in_turn([*GRAPHS], [(1.0, "theorem4"), (0.2, "theorem4"), (0.2, "centred"), (3.0, "local"), (1.0, "authors_code")]),
     ids=str,
 )
 def test_dadao_is_algorithm_2(graph, start):
     """All six variables, from every start, with too little gossip (c = 5), enough and too much; lazy and flowed."""
     scale, init = start
-    case = Case(graph, scale, common=init == "theorem4")
+    case = Case(graph, scale, common=init in ("theorem4", "centred"))
     loop = paper.Dadao(case.mu, case.L, case.chi1, case.chi2)
     expected, last = loop.play(loop.start(case.x0, case.grad, init), case.grad, case.events)
     now = case.events[-1][0]
@@ -42,7 +42,7 @@ def test_dadao_integrated_lazily_is_dadao_integrated_at_every_event():
     """Flowing all nodes at every event changes nothing but rounding."""
     case = Case(common=True)
     loop = paper.Dadao(case.mu, case.L, case.chi1, case.chi2)
-    v, _ = loop.play(loop.start(case.x0, case.grad, "theorem4"), case.grad, case.events, eager=True)
+    v, _ = loop.play(loop.start(case.x0, case.grad, "centred"), case.grad, case.events, eager=True)
     assert close(case.by_node(case.play(DADAO()).outputs().numpy()), v[:, 0])
 
 
@@ -56,7 +56,7 @@ def test_dadaos_events_touch_what_they_should_and_conserve_the_sums_of_z():
         run = case.play(DADAO())
         after = case.by_node(np.stack([run.final()[name] for name in VARIABLES], axis=1))
         loop = paper.Dadao(case.mu, case.L, case.chi1, case.chi2)
-        before, last = loop.play(loop.start(case.x0, case.grad, "theorem4"), case.grad, every[: count - 1])
+        before, last = loop.play(loop.start(case.x0, case.grad, "centred"), case.grad, every[: count - 1])
         at_once = np.array([expm(loop.flow * (t - s)) @ v for v, s in zip(before, last, strict=True)])
         touched = [0, 1, 3] if j is None else [4, 5]
         still = [v for v in range(6) if v not in touched]

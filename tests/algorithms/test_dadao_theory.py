@@ -157,7 +157,7 @@ def test_dadao_plays_merely_convex_problems_by_a_nu_of_ones_own():
     with tempfile.TemporaryDirectory() as folder:
         assert fedsim.run(scenario, folder=f"{folder}/r").metrics["loss"].iloc[-1] < 0.1
     with pytest.raises(InputError, match="auto is half of the strong convexity"):
-        fedsim.check(scenario | {"algorithm": {"kind": "dadao"}})
+        fedsim.check(scenario | {"algorithm": {"kind": "dadao", "nu": "theorem4"}})
 
 
 def test_constants_that_a_user_gives_are_used_and_named_in_the_guarantee():

@@ -197,8 +197,11 @@ def test_the_bar_shows_what_playing_alone_took():
 
     row = {"time": 5.0, "distance": 0.5, "loss": 2.0, "gradients": 300, "dual_gradients": 0, "communications": 700}
     shown = "t=5  500 events/s  distance 5.00e-01  loss 2.00e+00"
-    assert _observation_text(5.0, row | {"wall_seconds": 2.0}) == shown
-    assert "events/s" not in _observation_text(0.0, row | {"wall_seconds": 0.0})
+    assert _observation_text(5.0, 9.0, row | {"wall_seconds": 2.0}) == shown
+    assert "events/s" not in _observation_text(0.0, 9.0, row | {"wall_seconds": 0.0})
+    assert "t=5 of about 12,000 " in _observation_text(
+        5.0, 12345.6, row | {"wall_seconds": 2.0, "convergence_error": 0.1}
+    )
 
 
 @pytest.mark.parametrize(

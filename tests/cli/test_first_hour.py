@@ -47,7 +47,7 @@ def test_a_comparison_prints_little_besides_its_answer_and_table(printed):
     """The searched keys and the count of trials are left to `check` and the page."""
     select = {"to": "distance=1e-3", "cost": "communications"}
     lines = printed("run", RUN | {"baselines": ["extra", "nids"], "select": select})
-    assert len(lines) <= 12
+    assert sum(not line.startswith("†") for line in lines) <= 12  # The footnote depends on the path of the search.
     assert {"dadao", "extra", "nids"} <= {line.split()[0].removesuffix("†") for line in lines if line}
     assert sum(line.startswith("saved") for line in lines) == 1
 

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+from support.runs import final_result
+
 import fedsim
 from fedsim.errors import code_of
 from fedsim.results.comparison.notes import caveat_notes, notes_of
@@ -14,9 +16,9 @@ RING = {"topology": {"kind": "ring", "n": 4}, "problem": {"kind": "quadratic", "
 def test_the_summary_of_seeds_does_not_depend_on_the_words_of_a_note(tmp_path, monkeypatch):
     """The notes in `run.json` stay plain texts."""
     monkeypatch.setattr("fedsim.runtime.play.notes_on_growth", lambda *_: ["the loss rose"])
-    study = fedsim.run(RING, algorithm={"kind": "dgd", "eta": 0.01}, seeds=2, folder=tmp_path)
+    study = final_result(fedsim.run, RING, algorithm={"kind": "dgd", "eta": 0.01}, seeds=2, folder=tmp_path)
     (summary,) = notes_of(study)
-    assert summary.startswith("run got worse on 2 of 2 seeds. On seed 0, the loss rose")
+    assert summary.startswith("run got worse on 2 of 2 seeds (2 counted as diverged). On seed 0, the loss rose")
     assert [type(note) for note in study.runs[0].facts["notes"]] == [str]
 
 

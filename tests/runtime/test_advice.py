@@ -92,12 +92,12 @@ def refusal(scenario):
     ("scenario", "arguments"),
     [
         (task("dproxsgt"), "seeds=2"),
-        (task("cdproxsgt", l2=0.01), ""),
+        (task("cdproxsgt", l2=0.01), "algorithm.eta=9"),
         (task("fedavg", "least_squares", horizon=60), ""),
         (task("dp_fedavg", "least_squares", horizon=60), ""),
         (task("dproxsgt", "least_squares"), "algorithm.eta=1.5"),
-        (task("dproxsgt", "least_squares", composite={"kind": "l1", "weight": 2}), ""),
-        (task("dadao", l2=0.01) | ON_ARRAYS, ""),
+        (task("dproxsgt", "least_squares", composite={"kind": "l1", "weight": 2}), "algorithm.order=semi_atc"),
+        (task("dadao", l2=0.01, horizon=1000) | ON_ARRAYS, ""),
         (task("cdproxsgt") | ON_ARRAYS, "algorithm.eta=0.1"),
         (task("cdproxsgt") | ON_ARRAYS, "algorithm.lr=1e-11"),
     ],
@@ -199,7 +199,7 @@ def test_arrays_get_a_note_with_the_keys_of_their_data():
     assert fedsim.run(scenario, problem={"kind": "least_squares", "data": data}).facts["notes"] == []
 
 
-@pytest.mark.parametrize("arguments", [[], ["algorithm.eta=0.1"]])
+@pytest.mark.parametrize("arguments", [["algorithm.order=semi_atc"], ["algorithm.eta=0.1"]])
 def test_ranks_with_their_own_files_print_the_command_of_one_process(arguments, paste, tmp_path):
     """Only the last node has large values."""
     for node in range(4):
@@ -253,8 +253,9 @@ def test_the_start_of_dadao_is_only_blamed_until_the_models_have_returned():
     data = {"kind": "diabetes", "normalise": "columns", "bias": True}
     scenario = task("dadao", horizon=200) | {"topology": nx.connected_caveman_graph(3, 4)}
     scenario["problem"] = {"kind": "ridge", "l2": 0.01, "data": data}
+    scenario["algorithm"] |= {"init": "theorem4", "nu": "theorem4"}
     poor = fedsim.run(scenario)
-    assert poor.advice == {"algorithm.init": "local"}
+    assert poor.advice == {"algorithm.init": "centred"}
     assert "ratio" not in str(poor.facts["notes"])
     assert fedsim.run(scenario, overrides=poor.advice).last("loss") < poor.last("loss") / 3
     assert not fedsim.run(scenario, schedule={"horizon": 3000}).advice
@@ -276,14 +277,12 @@ def test_a_divergence_has_advice_only_if_it_suits_all_runs():
     with pytest.raises(Diverged) as error:
         fedsim.run(scenario, seeds=2)
     assert fedsim.run(scenario, overrides=error.value.advice).last("distance") < 1e-8
-    with pytest.raises(Diverged) as error:
-        fedsim.run(scenario, variants={"large": {}, "small": {"algorithm.eta": 0.01}})
-    assert not error.value.advice
+    assert not fedsim.run(scenario, variants={"large": {}, "small": {"algorithm.eta": 0.01}}).advice
 
 
 def test_a_further_error_leaves_the_first_one_without_advice():
     """The command would not work."""
-    error = refusal(task("dproxsgt", data={"file": "absent.csv"}))
+    error = refusal(task("decentralized_sgd", data={"file": "absent.csv"}))
     assert "algorithm.eta: this key is missing" in str(error)
     assert not error.advice
 

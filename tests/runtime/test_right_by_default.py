@@ -27,14 +27,13 @@ def in_empty_folder(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_a_loss_that_keeps_growing_is_a_divergence():
-    """A run, its repetition by `resume`, and a study raise an error that has the results."""
+    """A run and its repetition by `resume` raise an error that has the results. In a study, it is a result."""
     for call in lambda: fedsim.run(TOO_FAST, folder="run"), lambda: fedsim.resume("run"):
         with pytest.raises(fedsim.Diverged, match=r"loss grew from 2.5 to .*: the run diverges") as caught:
             call()
         assert caught.value.result.outcome == "diverged"
-    with pytest.raises(fedsim.Diverged) as caught:
-        fedsim.run(TOO_FAST, variants={"fast": {}, "slow": {"algorithm.lr": 0.5}})
-    assert [run.outcome for run in caught.value.result.runs] == ["diverged", "finished"]
+    study = fedsim.run(TOO_FAST, variants={"fast": {}, "slow": {"algorithm.lr": 0.5}})
+    assert [run.outcome for run in study.runs] == ["diverged", "finished"]
 
 
 @pytest.mark.slow

@@ -55,7 +55,7 @@ def test_a_diverging_run_stops_with_its_cause_and_keeps_its_metrics(tmp_path):
     ("change", "message"),
     [
         ({"algorithm": {"kind": "continuized"}, "problem": BATCHES["problem"] | {"kind": "module"}}, "dual gradi"),
-        ({"problem": BATCHES["problem"] | {"l2": 0.0}}, "strong convexity"),
+        ({"problem": BATCHES["problem"] | {"l2": 0.0}, "algorithm": {"kind": "opapc"}}, "strong convexity"),
         ({"record": {"metrics": ["distanc"]}}, "'distanc' is unknown.*did you mean 'distance'"),
         ({"start": {"kind": "given", "value": [1.0]}}, r"got the shape \(1,\). Use \[3\]"),
         ({"start": {"kind": "normal"}, "algorithm": {"kind": "dadao", "init": "theorem4"}}, "needs a common start"),
@@ -173,7 +173,7 @@ def test_a_run_that_ends_far_away_says_why(tmp_path):
         scenario = {**given, "algorithm": {"kind": "decentralized_sgd", "eta": eta, "batch": None}}
         notes.append(final_result(fedsim.run, scenario, folder=tmp_path / str(eta)).facts["notes"])
     assert notes[0] == []
-    assert re.fullmatch(r"distance grew from \S+ to \S+: the run diverges", notes[1][-1])
+    assert re.fullmatch(r"loss grew from \S+ to \S+: the run diverges", notes[1][-1])
     assert "Set algorithm.eta=" in notes[1][0]
 
 

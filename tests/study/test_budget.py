@@ -127,7 +127,6 @@ def test_some_methods_need_a_horizon(method, cost, more, reason):
         ({"select": {"metric": "loss", "budget": 5}}, "select.budget: is for a target"),
         ({"select": {"to": "loss=1", "cost": "seconds", "budget": 5}}, "select.budget: seconds cannot have one"),
         ({"select": {"to": "loss=1", "cost": "round", "budget": 5.5}}, "select.budget: got 5.5"),
-        ({"select": {"to": "loss=1", "cost": "bytes"}, "schedule": {}}, "schedule.horizon: this key is missing"),
         ({"record": {"spacing": {"loss": 2}}}, "record.spacing: got"),
     ],
 )
@@ -135,6 +134,12 @@ def test_invalid_budgets(changes, message):
     """A budget needs a target, and a cost that `stop` limits exactly."""
     with pytest.raises(InputError, match=message):
         load_study(study(100) | changes)
+
+
+@pytest.mark.slow
+def test_a_tuning_needs_a_budget_or_a_horizon():
+    with pytest.raises(InputError, match=r"schedule\.horizon: missing, but a sweep or a tuning"):
+        fedsim.check(TASK, algorithm=METHODS["extra"], sweep={"algorithm.eta": [0.01, 0.1]}, select={"metric": "loss"})
 
 
 @pytest.mark.slow

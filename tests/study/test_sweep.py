@@ -297,7 +297,7 @@ def test_nothing_is_picked_by_an_untrained_model(tmp_path):
 @pytest.mark.slow
 def test_ties_are_told_and_not_left_to_the_order(tmp_path):
     """Accuracies that are equal are decided by a loss, and the result says which cells were as good."""
-    data = {"kind": "breast_cancer", "held_out": 0.02}
+    data = {"kind": "breast_cancer", "normalise": "columns", "held_out": 0.02}
     scenario = BASE | {
         "problem": BASE["problem"] | {"data": data},
         "record": {"every": 12, "metrics": ["test_loss", "test_accuracy"]},

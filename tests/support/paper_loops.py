@@ -55,9 +55,11 @@ class Dadao:
         v[:, 0] = x0
         if init != "authors_code":
             v[:, 1] = x0
-        if init == "theorem4":
+        if init in ("theorem4", "centred"):
             v[:, 2] = v[:, 3] = [grad(i, x) - self.nu * x for i, x in enumerate(x0)]
             v[:, 4] = v[:, 5] = v[:, 2].mean(axis=0) - v[:, 2]
+        if init == "centred":
+            v[:, 2:4] -= np.mean([grad(i, x) for i, x in enumerate(x0)], axis=0)
         return v
 
     def play(self, v, grad, events, eager=False, weights=None):

@@ -74,7 +74,9 @@ def _with_theorem4(sections: dict[str, Any], base: Path) -> Any:
     written = section if isinstance(section, Mapping) else {"kind": section}
     names = ("nu", "init") if _starts_together(sections, base) else ("nu",)
     keys = {name: "theorem4" for name in names if (written.get(name) or getattr(method, name)) == "auto"}
-    return replace(section, value=method.derived(**keys)) if isinstance(method, DADAO) else {**written, **keys}
+    if isinstance(method, DADAO):
+        return replace(sections["algorithm"], value=method.derived(**keys))
+    return {**written, **keys}
 
 
 def _starts_together(sections: dict[str, Any], base: Path) -> bool:
@@ -83,7 +85,7 @@ def _starts_together(sections: dict[str, Any], base: Path) -> bool:
     start = {"kind": start} if isinstance(start, str) else start
     start = start if isinstance(start, Mapping) else {"kind": "given", "value": start}
     if start.get("kind") == "given":
-        value = getattr(start.get("value"), "value", start.get("value"))
+        value: Any = getattr(start.get("value"), "value", start.get("value"))
         with suppress(OSError, EOFError, ValueError):  # The run reports these.
             points = np.atleast_2d(np.load(base / value) if isinstance(value, str) else value)
             return bool((points == points[:1]).all())
