@@ -9,4 +9,11 @@ Asynchronous methods follow the live protocol on simulated clocks. Their schedul
 values of the models. So every rank computes the same schedule, and one compiled loop replays it (`live/replay.py`),
 with the same result as a replayed live run, bit for bit. Failures are sampled from the run's random streams by edge or
 node and round, independently of the method.
+
+A path starts in this package, or else in `fedsim`:
+
+- How long does a round take on a cluster? See `clock.py`; the links of a message: `wiring.py`; finished runs on another
+  cluster: `study/continuing/retime.py`.
+- What happens if nodes have unequal speeds, or links are too slow for gossip? The rules: `api/speeds.py`; simulated:
+  `runtime/pacing.py`, `events.py`; measured: `live/runner.py`, `live/unit.py`, `training/gossip.py`.
 """

@@ -28,4 +28,10 @@ offers, answer the open ones, empty the queues, send a last message to each neig
 sent theirs. The clocks stand still while the state is read. So an observation shows the same time on all ranks, and is
 written to disk at once, as is a checkpoint. If every node recorded its state at its own time, the clocks could
 continue, but nothing could be written before the end, and an error would lose all results.
+
+A path starts in this package, or else in `fedsim`:
+
+- What do live gossip and live mailboxes share? The clock and the trace: `live/recording.py`; TCP:
+  `live/connections.py`. `live/mesh.py` only suits gossip, since its fixed frames and shared memory rely on one exchange
+  at a time.
 """

@@ -1,4 +1,10 @@
-"""Load balancing for mixtures of experts: selection, balancing rules, exact assignment, score streams and metrics."""
+"""Load balancing for mixtures of experts: selection, balancing rules, exact assignment, score streams and metrics.
+
+A path starts in this package, or else in `fedsim`:
+
+- Why does a replay save other vectors than it observes? See `runtime/observing/padded_models.py`; metrics that compare
+  hosts: `OfExtremes` in `system/rank_parts.py`.
+"""
 
 from __future__ import annotations
 

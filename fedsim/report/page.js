@@ -560,10 +560,11 @@ function extremesText(graph, { bytes, errors }) {
   const [least, most] = extent(bytes);
   const edges = descending(bytes).slice(0, NAMED);
   const nodes = descending(errors).filter((node) => !graph.byzantine.includes(node));
-  const busiest = edges.map((e) => `${edgeName(graph, e)} (${number(bytes[e])} bytes)`).join(", ");
+  const busiest = edges.map((e) => `${edgeName(graph, e)} (${number(bytes[e])} bytes)`);
   const worst = nodes.slice(0, NAMED).map((node) => `${nodeName(graph, node)} (${errorText(10 ** errors[node])})`);
-  const traffic = least === most ? `Each edge has ${number(most)} bytes.` : `Busiest edges: ${busiest}.`;
-  return `${bytes.length ? traffic : ""} Worst nodes: ${worst.join(", ")}.`;
+  const list = (items) => items.map((item) => item.replaceAll(" ", "\u00a0")).join(", ");
+  const traffic = least === most ? `Each edge has ${number(most)} bytes.` : `Busiest edges: ${list(busiest)}.`;
+  return `${bytes.length ? traffic : ""}\nWorst nodes: ${list(worst)}.`.trim();
 }
 
 // Draws one frame on the canvas of a panel. A canvas keeps the slider fast for thousands of edges.

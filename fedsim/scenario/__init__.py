@@ -13,4 +13,20 @@ keys, wrong types and impossible combinations are reported before anything runs.
 - `sweep` spans a grid over every variant, and `select` picks a cell on seeds that do not report results. A cell's
   folder is named by the hash of everything that its result depends on, so the folder is a cache. It is locked while its
   run is active, and a failed cell is a result, too.
+
+A path starts in this package, or else in `fedsim`:
+
+- How does a file become runs? `load.py` has the steps in their order.
+- Which defaults does a table get? `defaults.py` derives them from the section `problem` alone, which
+  `tests/search/tables.py` checks. `resolve.py` writes them into the section, and `run.json` has those of a frame.
+- Which keys survive a new kind, and how does a Series reach its nodes? See `general_keys.py`; `node_values.py`,
+  `topology/labelled_values.py`.
+- Which baselines apply, and what is tuned? `baselines.py` adds variants, and `study/plan.py` checks them on the built
+  problem; the spaces: `algorithms/spaces.py`.
+- Where is custom code listed, in whichever form it comes? See `custom_code.py`, which also matches the stored names of
+  objects; the class of a method: `algorithm_class` in `learning_rate.py`.
+- How is custom code hashed? What a function reads: `components/reads.py`; the one walker: `fingerprint.py`; the parts
+  of an object: `provided_objects.py`.
+- Where is custom code checked? Classes and formulas: `invariants/`; a method in its run: `engine/rounds/rules.py`;
+  losses: `problems/analytic/compiled_loss.py`.
 """

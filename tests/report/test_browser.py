@@ -299,7 +299,7 @@ def test_tooltips_and_the_line_under_a_graph_name_the_right_items(browser, tmp_p
             const middles = [...ends.keys()].filter((k) => k % 2 === 0).map(middle);
             return [middles.map(at), centres.map(at)];
         }""")
-        line = page.inner_text("#panels .note")
+        line = page.inner_text("#panels .note").replace("\xa0", " ")
     assert [title.partition(":")[0] for title in nodes] == [f"node {node}" for node in range(30)]
     assert all(
         title.startswith((f"edge {i} – {j}:", "node")) for title, (i, j) in zip(edges, frames.edges, strict=True)
