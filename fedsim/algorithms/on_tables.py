@@ -30,11 +30,14 @@ class OnTables(PrivateAlgorithm):
         standardise: share of the privacy budget for noisy means and deviations of a table's columns. The step size and
             the radii then refer to the standardised columns, and `eta: auto` and missing radii follow from public
             numbers. The default is auto for a linear model or a perceptron on a table, unless you set a step size.
+        standard_start: whether the initial weights are meant for the standardised columns, so that zeros predict the
+            mean. This is the default together with `standardise`, unless the scenario has a section `start`.
     """
 
     _points: ClassVar[tuple[str, ...]] = ("x",)  # the fields of the state that are models
 
     standardise: Fraction | Auto | None = None
+    standard_start: bool = False
     _units: Units | None = field(default=None, init=False, repr=False)
 
     @classmethod
@@ -53,6 +56,8 @@ class OnTables(PrivateAlgorithm):
     def scheduled(self, rounds: int, setting: Setting) -> Any:
         """With `standardise`, compute its share, the radii and the step sizes."""
         if self.standardise is None:
+            if self.standard_start:
+                raise InputError("algorithm.standard_start: this needs standardise. Set that key, or remove this one")
             return super().scheduled(rounds, setting)
         if not (comes_with_fedsim(self) and self._keys_on_tables()):
             raise InputError(f"algorithm.standardise: {self.called} does not support this key. Remove it")
@@ -72,7 +77,7 @@ class OnTables(PrivateAlgorithm):
         completed: Any = self.derived(**radii, standardise=share if units.measured else 0.0, _units=units)
         if completed.eta == "auto":
             completed = completed.derived(eta=Polynomial(first=completed._first_step(units.rule, rounds)))
-        return super(OnTables, completed).scheduled(rounds, setting)
+        return PrivateAlgorithm.scheduled(completed, rounds, setting)
 
     @property
     def _scaling_share(self) -> float:
@@ -95,7 +100,8 @@ class OnTables(PrivateAlgorithm):
             return await self._step(s, k, f, rng)
         scaling = await self._measured(units, s.scaling, f) if k == 0 and self._scaling_share else s.scaling
         # Between the rounds, the state has the problem's own coordinates, like the start and all results.
-        s = replace(s, scaling=scaling, **{name: units.to_standard(getattr(s, name), scaling) for name in self._points})
+        names = () if k == 0 and self.standard_start else self._points
+        s = replace(s, scaling=scaling, **{name: units.to_standard(getattr(s, name), scaling) for name in names})
         s = await self._step(s, k, f.in_units(units, scaling), rng)
         return replace(s, **{name: units.to_given(getattr(s, name), scaling) for name in self._points})
 

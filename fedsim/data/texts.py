@@ -20,6 +20,7 @@ from fedsim.api.ranges import Count
 from fedsim.data import catalogue
 from fedsim.data.catalogue import Origin
 from fedsim.data.known import KnownSource
+from fedsim.data.records import Step
 from fedsim.data.source import LoadContext, Source
 from fedsim.data.table import Data
 from fedsim.errors import InputError
@@ -86,7 +87,7 @@ def records(sections: Mapping[str, str], sequence: int, name: str) -> Data:
         classes=tuple(long_sections),
         feature_names=tuple(f"character{j}" for j in range(sequence + 1)),
         vocabulary=vocabulary,
-        statistics=("the vocabulary",),
+        statistics=(Step.of("the vocabulary"),),
     )
 
 

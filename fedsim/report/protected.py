@@ -52,13 +52,13 @@ def _model(run: Result) -> dict[str, Any]:
     return facts | {f"x[{place}]": number for place, number in enumerate(vector)}
 
 
-def _by_column(run: Result) -> dict[str, float]:
+def _by_column(run: Result) -> dict[str, Any]:
     """Return the coefficients of a linear model in the units of its columns, if the guarantee covers these."""
     fitted = read_fitted(run.complete_folder)
     if fitted is None or fitted.uncovered or not fitted.preparation.columns:
         return {}
     try:
-        table = run.coefficients()
+        table: Any = run.coefficients()
     except InputError:  # The model is not linear in these columns.
         return {}
     if table.ndim == 1:

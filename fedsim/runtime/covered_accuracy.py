@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.api.problem import smooth_part
 from fedsim.components.registry import comes_with_fedsim
-from fedsim.data.holding import holding_of, of_ranks
+from fedsim.data.holding import holding_of
 from fedsim.problems.build import OnArrays
 from fedsim.problems.held_out import HeldOut
 from fedsim.runtime.protection import uncovered_steps
@@ -28,9 +28,12 @@ def covered_accuracy(p: Prepared, runner: Runner, observer: Observer) -> dict[st
     if problem is None or uncovered_steps(p):
         return {}
     model = observer.server_or_mean_model(runner.models())[0]
-    assert problem.data.held_out is not None
-    counts = of_ranks(problem.data.holding, (problem._right_answers(model), len(problem.data.held_out)))
-    n_right, n_records = map(sum, zip(*counts, strict=True))
+    data = problem.data
+    if data.holding:  # Each node has held out a share of its file.
+        n_right = sum(data.holding.of_all(problem._right_answers(model, node) for node in data.holding.nodes.tolist()))
+    else:
+        n_right = problem._right_answers(model, None)
+    n_records = data.tests if data.held_out is None else len(data.held_out)
     hashed = hashlib.sha256(model.numpy(force=True).tobytes()).hexdigest()
     score = runner.feature("guard").release_accuracy(n_right, n_records, hashed)  # type: ignore[attr-defined]
     return {"covered_accuracy": score} if score else {}

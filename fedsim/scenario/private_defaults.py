@@ -12,10 +12,11 @@ from fedsim.scenario.learning_rate import algorithm_class
 from fedsim.scenario.overrides import with_values
 from fedsim.scenario.provided_objects import Provided
 from fedsim.scenario.selection import SPACED_COSTS
+from fedsim.scenario.validate import ValidationErrors
 from fedsim.system.authors import is_of_fedsim
 
 
-def with_private_defaults(sections: dict[str, Any], base: Path) -> dict[str, Any]:
+def with_private_defaults(sections: dict[str, Any], base: Path, errors: ValidationErrors) -> dict[str, Any]:
     """Return the sections of a run with the missing trust, horizon and keys of a private method."""
     section, privacy = sections.get("algorithm"), sections.get("privacy")
     cls = algorithm_class(section, base)
@@ -25,14 +26,27 @@ def with_private_defaults(sections: dict[str, Any], base: Path) -> dict[str, Any
     from fedsim.algorithms.private_gossip import PrivateOnGraph
     from fedsim.privacy.table_rule import ROUNDS
 
+    # A saved scenario has this key, which would silently change the meaning of a model that the user then adds.
+    start = sections.get("start")
+    is_given = isinstance(start, list) or (isinstance(start, Mapping) and start.get("kind") == "given")
+    if is_given and isinstance(section, Mapping) and section.get("standard_start"):
+        errors.add(
+            ("algorithm", "standard_start"), "a given start is a model of the problem's columns. Set it to false"
+        )
+
     defaults: dict[str, Any] = {}
     if privacy is not None and "trust" not in privacy and issubclass(cls or object, PrivateOnGraph):
         defaults["privacy.trust"] = "local"
     has_budget = privacy is not None and privacy.get("epsilon") is not None
     is_calibrated = privacy is None or (has_budget and privacy.get("calibration") != "paper")
-    takes_rule = has_rule and is_calibrated and _leaves_step_to_rule(section, sections.get("problem"), base)
-    if takes_rule:
-        keys = cls._keys_on_tables()
+    takes_rule = (
+        has_rule
+        and cls._keys_on_tables()
+        and is_calibrated
+        and _leaves_step_to_rule(section, sections.get("problem"), base)
+    )
+    if takes_rule and section:
+        keys = cls._keys_on_tables() | ({"standard_start": True} if sections.get("start") is None else {})
         defaults |= {f"algorithm.{key}": value for key, value in keys.items() if section.get(key) is None}
     if (takes_rule or has_budget) and _lacks_end(sections):
         defaults["schedule.horizon"] = ROUNDS
@@ -63,8 +77,8 @@ def _is_model_of_table(problem: Any, base: Path) -> bool:
         return keys.get("bias", defaults.get("data.bias")) is True
     is_perceptron = problem.get("kind") == "module" and problem.get("model", "mlp") in PERCEPTRONS
     is_plain = all(problem.get(key) is None for key in ("loss", "step", "augment", "mixed_precision"))
-    kind = keys.get("kind")
-    is_known = isinstance(kind, str) and kind in registry.kinds("data")
+    kind = str(keys.get("kind"))
+    is_known = kind in registry.kinds("data")
     is_table = defaults or (is_known and issubclass(registry.find("data", kind, base), Bundled | PackagedTable))
     return bool(is_perceptron and is_plain and is_table and keys.get("shape") is None)
 

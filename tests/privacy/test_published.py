@@ -18,6 +18,7 @@ import fedsim
 from fedsim.api.privacy import Clip
 from fedsim.engine.features.noise import Noise
 from fedsim.report.page import write
+from fedsim.results.folder import write_facts
 
 PLAIN = {"algorithm": {"kind": "dp_gd", "eta": 0.5, "clip_grad": 1.0}, "schedule": {"horizon": 2}}
 HELD_OUT = {"held_out": 0.25}
@@ -134,12 +135,12 @@ def test_a_run_that_fails_after_its_accuracy_draws_no_second_one():
 
 @needs_mpi
 @pytest.mark.slow
-@pytest.mark.parametrize("file", ["t.csv", "site{node}.csv"])
-def test_several_ranks_release_one_accuracy(file):
+@pytest.mark.parametrize(("file", "kind"), [("t.csv", "logistic"), ("site{node}.csv", "module")])
+def test_several_ranks_release_one_accuracy(file, kind):
     for node, part in enumerate(np.array_split(np.arange(600), 3)):
         patients().iloc[part].to_csv(f"site{node}.csv", index=False)
     Path("s.yaml").write_text(
-        json.dumps(scenario("diff2_gd", data=HELD_OUT | {"file": file}, privacy={"epsilon": 500}))
+        json.dumps(scenario("diff2_gd", kind, data=HELD_OUT | {"file": file}, privacy={"epsilon": 500}))
     )
     launched = launch("mpi", 2, "run", "s.yaml", "--folder", "out", "--no-plot", cwd=Path())
     assert launched.returncode == 0, launched.stderr
@@ -152,7 +153,7 @@ def test_several_ranks_release_one_accuracy(file):
 # The total of a study
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("has_one_split", [True, False])
 def test_the_total_counts_the_accuracies(has_one_split):
     """Sampling makes the trainings compose better than the accuracies."""
@@ -200,7 +201,7 @@ def test_an_export_of_an_earlier_run_with_a_step_that_is_now_refused_has_no_guar
         facts = json.loads(file.read_text()) | {"format": 1}
         facts.get("non_private", {})["steps"] = []
         facts.get("privacy", {}).pop("steps", None)
-        file.write_text(json.dumps(facts))
+        write_facts(file, facts)
     assert exported("out")["statement"][0].startswith(f"no guarantee, because of {step}")
     assert f"<h1>no guarantee, because of {step}" in write(Path("out")).read_text(encoding="utf-8")
 
@@ -252,7 +253,7 @@ def with_dropout(is_secure):
     run = scenario(privacy={"secure_noise": is_secure}) | PLAIN | {"problem": fedsim.Network(model, clients=clients)}
     runner = prepared_run(run).runner()
     runner.start()
-    return runner.oracles[0]
+    return runner._oracles[0]
 
 
 def test_each_record_has_its_own_secret_mask_which_also_gives_its_norm():
