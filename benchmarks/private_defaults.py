@@ -142,7 +142,7 @@ def with_fedsim(table: Table, method: str, epsilon: float, seed: int) -> np.ndar
             folder=Path(folder, "run"),
         )
         if table.has_classes:
-            return np.asarray(result.predict(table.tests, output="probabilities"))
+            return np.asarray(result.predict_proba(table.tests))
         return table.scaled(table.label, result.predict(table.tests))[:, 0]
 
 
@@ -231,6 +231,5 @@ if __name__ == "__main__":
     print(f"\nMeans\n{aucs.groupby('epsilon').mean().to_string(float_format='{:.3f}'.format)}")
     rival = excess.drop(columns=["dp_gd", "diff2_gd"]).min(axis=1)
     for method in ("dp_gd", "diff2_gd"):
-        print(
-            f"{method}: at most half the excess of the better library in {sum(excess[method] <= rival / 2)} of {len(rival)}"
-        )
+        n_wins = sum(excess[method] <= rival / 2)
+        print(f"{method} has at most half the excess of the better library in {n_wins} of {len(rival)} settings")

@@ -33,8 +33,8 @@ class DescentState(ServerState):
 class DPGD(OnTables):
     """Private gradient descent (DP-GD), which uses all records in every round.
 
-    Use it as a baseline for `diff2_gd`, which is the same method for T = 1. The step is `x -= eta (sum_p w_p (1/n_p)
-    sum_i clip(grad l(x, z_i), C) + noise + l2 x)`.
+    Use it for tables, where it needs no keys, and as a baseline for `diff2_gd`, which is the same method for T = 1.
+    The step is `x -= eta (sum_p w_p (1/n_p) sum_i clip(grad l(x, z_i), C) + noise + l2 x)`.
 
     Attributes:
         eta: step size, a number or a schedule. `auto` needs `standardise`.
