@@ -122,8 +122,9 @@ class OnTables(PrivateAlgorithm):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         if self._units is None:
             return super().constants(setting)
-        radii = [
-            Constant(name, value, "for standardised columns") for name in self.radii if (value := getattr(self, name))
+        keys = {name: value for name in ("eta", *self.radii) if (value := getattr(self, name))}
+        of_steps = [
+            Constant(name, float(value), "for standardised columns, in round 0") for name, value in keys.items()
         ]
         share = Constant("standardise", self._scaling_share, "share of the budget for means and deviations")
-        return (*super().constants(setting), *radii, share)
+        return (*super().constants(setting), *of_steps, share)
