@@ -39,21 +39,6 @@ INCLUDED = {
     "benchmarks/README.md": "benchmarks.md",
     "README.md": "index.md",
 }
-# Addresses in the guide that earlier versions had, and the pages that they lead to.
-REDIRECTS = {
-    "cluster": "simulated-time.html",
-    "clusters": "several-machines.html",
-    "fine-tuning": "pytorch.html#fine-tune-a-pretrained-model",
-    "five-minutes": "getting-started.html",
-    "live": "distributed.html#run-in-real-time",
-    "networks": "pytorch.html",
-    "report": "results.html",
-    "search": "studies.html#ranges",
-    "seeing": "results.html#the-page",
-    "tables": "own-data.html",
-    "watching": "hooks.html",
-    "your-own": "own-method.html",
-}
 PAGES_OF_FOLDER = """
 ```{toctree}
 :hidden:
@@ -97,17 +82,9 @@ def keep_formulas(app, what, name, thing, options, lines):
         lines[:] = re.sub(r"^(\S.*\n\n)(?= )", r"\1::\n\n", "\n".join(lines), flags=re.MULTILINE).split("\n")
 
 
-def write_redirects(app, error):
-    """Write a page at each old address that sends the browser to the new one."""
-    for old, new in REDIRECTS.items() if error is None else ():
-        page = f'<!doctype html><meta http-equiv="refresh" content="0; url={new}"><a href="{new}">New address</a>'
-        Path(app.outdir, "guide", f"{old}.html").write_text(page, encoding="utf-8")
-
-
 def setup(app):
     """Register what changes pages on their way into the site."""
     app.connect("source-read", complete_navigation)
     app.connect("include-read", link_from_docs)
     app.connect("autodoc-process-docstring", keep_formulas, priority=100)  # before napoleon
     app.connect("autodoc-process-docstring", escape_types, priority=900)  # after napoleon
-    app.connect("build-finished", write_redirects)

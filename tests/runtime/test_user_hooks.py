@@ -1,7 +1,6 @@
 """Hooks get the configuration, every row of metrics and the final files of a run."""
 
 import json
-import re
 import sys
 from importlib.util import find_spec
 from pathlib import Path
@@ -43,8 +42,7 @@ number = 3
 """
 
 
-GUIDE = Path(__file__).parents[2] / "docs" / "guide" / "hooks.md"
-RECIPES = dict(re.findall(r"^```python\n# file: (\S+)\n(.*?)^```", GUIDE.read_text(), re.M | re.S))
+RECIPES = Path(__file__).parents[2] / "docs" / "recipes" / "trackers"
 
 
 @pytest.fixture(autouse=True)
@@ -111,7 +109,7 @@ def stand_in(monkeypatch, name, **functions):
 def play_recipe(folder, name):
     """Write a recipe of the guide to its file, run it as `--hook` does, and return the run."""
     file, _, _ = name.partition(":")
-    (folder / file).write_text(RECIPES[file])
+    (folder / file).write_text((RECIPES / file).read_text())
     with hooks([name]):
         run = fedsim.run(TINY, folder="out")
     assert run.facts["notes"] == []
