@@ -9,7 +9,7 @@ topology: {kind: ring, n: 10}
 
 # Logistic regression. Each node has a part of the records, with its own mix of
 # classes. Your own table is
-# `data: {kind: csv, file: my-table.csv, label: name-of-a-column}`.
+# `data: {file: my-table.csv, label: name-of-a-column}`.
 problem:
   kind: logistic
   l2: 0.1
