@@ -15,9 +15,9 @@ class Form(Enum):
     """The way in which a router selects its experts and computes their gates."""
 
     OWN_BIAS = auto()
-    """It selects by the sum of the sigmoid of the logits and its buffer `e_score_correction_bias`."""
+    """It selects by the sum of its buffer `e_score_correction_bias` and the sigmoid or `score_fn` of the logits."""
     SOFTMAX = auto()
-    """The gates are the largest values of the softmax, possibly divided by their sum."""
+    """The gates are the largest values of the softmax, possibly within the best groups, normalised and scaled."""
     TOP_LOGITS = auto()
     """The gates are the softmax of the largest logits."""
 
@@ -30,12 +30,14 @@ class Family(NamedTuple):
         form: the form of the router.
         normalises: for `SOFTMAX`, whether the gates are divided by their sum. By default, `norm_topk_prob` says so.
         rounds_bias: for `OWN_BIAS`, whether `from_pretrained` converts the bias to the type of the weights.
+        rounds_scores: for `SOFTMAX`, whether the softmax has the type of the logits, and not float32.
     """
 
     decoder: str
     form: Form
     normalises: bool | None = None
     rounds_bias: bool = False
+    rounds_scores: bool = False
 
 
 FAMILY_BY_ROUTER = {
@@ -45,6 +47,7 @@ FAMILY_BY_ROUTER = {
     "BeamTopKRouter": Family("BeamModel", Form.OWN_BIAS),
     "DeepseekV3TopkRouter": Family("DeepseekV3Model", Form.OWN_BIAS),
     "DeepseekV32TopkRouter": Family("DeepseekV32Model", Form.OWN_BIAS),
+    "DeepseekV4TopKRouter": Family("DeepseekV4Model", Form.OWN_BIAS),
     "Dots1TopkRouter": Family("Dots1Model", Form.OWN_BIAS),
     "Dots3NoteTextTopkRouter": Family("Dots3NoteTextModel", Form.OWN_BIAS),
     "ExaoneMoeTopkRouter": Family("ExaoneMoeModel", Form.OWN_BIAS),
@@ -73,6 +76,8 @@ FAMILY_BY_ROUTER = {
     "Qwen3OmniMoeThinkerTextTopKRouter": Family("Qwen3OmniMoeThinkerTextModel", Form.SOFTMAX),
     "Qwen4ExpTextTopKRouter": Family("Qwen4ExpTextModel", Form.SOFTMAX),
     "Qwen4MoeTextTopKRouter": Family("Qwen4MoeTextModel", Form.SOFTMAX),
+    "Mistral4TopkRouter": Family("Mistral4Model", Form.SOFTMAX, rounds_scores=True),
+    "DeepseekV2TopkRouter": Family("DeepseekV2Model", Form.SOFTMAX, normalises=False),
     "JambaTopKRouter": Family("JambaModel", Form.SOFTMAX, normalises=False),
     "MiniMaxTopKRouter": Family("MiniMaxModel", Form.SOFTMAX, normalises=True),
     "MixtralTopKRouter": Family("MixtralModel", Form.SOFTMAX, normalises=True),
@@ -85,4 +90,5 @@ FAMILY_BY_ROUTER = {
     "GraniteMoeSharedTopKRouter": Family("GraniteMoeSharedModel", Form.TOP_LOGITS),
     "GraniteMoeSWATopKRouter": Family("GraniteMoeSWAModel", Form.TOP_LOGITS),
 }
+FIXED_ROUTERS = frozenset({"DeepseekV4HashRouter"})  # They look up the experts of a token, so no bias can act.
 DECODERS = frozenset(family.decoder for family in FAMILY_BY_ROUTER.values())

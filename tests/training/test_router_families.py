@@ -28,11 +28,14 @@ COMMON = {key: size for size, keys in KEYS_BY_SIZE.items() for key in keys.split
 COMMON |= {"initializer_range": 0.2, "use_cache": False, "mlp_layer_types": ["sparse"] * 2}
 ROPE = {"rope_type": "default", "rope_theta": 1e4, "mrope_section": [2, 1, 1], "partial_rotary_factor": 1.0}
 SPECIAL = {
+    "DeepseekV2Model": {"topk_method": "group_limited_greedy", "routed_scaling_factor": 16.0},
+    "DeepseekV4Model": {"mlp_layer_types": ["moe"] * 2, "o_groups": 2, "o_lora_rank": 8},
     "Dots1Model": {"n_shared_experts": 1},
     "Glm4vMoeTextModel": {"rope_parameters": ROPE},
     "Glm5NextTextModel": {"qk_rope_head_dim": 0},
     "HYV4VLTextModel": {"rope_parameters": ROPE},
     "MiMoV2FlashModel": {"num_key_value_heads": 1},
+    "Mistral4Model": {"head_dim": 16, "routed_scaling_factor": 2.5},
     "Qwen3OmniMoeTalkerModel": {"shared_expert_intermediate_size": 8},
     "Step3p7TextModel": {"sliding_window": 8},
 }
@@ -40,7 +43,7 @@ TOKENS = torch.randint(2, 32, (8, 12), generator=torch.Generator().manual_seed(0
 MASK = (torch.arange(12) < 5 + torch.arange(8)[:, None]).long()
 
 
-def tiny(name):
+def tiny(name, **changes):
     transformers = pytest.importorskip("transformers")
     if not hasattr(transformers, name) and not transformers.__version__.startswith("5.27."):
         pytest.skip(f"this version of transformers has no {name}")
@@ -48,7 +51,7 @@ def tiny(name):
     config = inspect.signature(decoder).parameters["config"].annotation
     config = decoder.config_class if config is inspect.Parameter.empty else config
     known = inspect.signature(config).parameters
-    keys = {key: value for key, value in COMMON.items() if key in known} | SPECIAL.get(name, {})
+    keys = {key: value for key, value in COMMON.items() if key in known} | SPECIAL.get(name, {}) | changes
     torch.manual_seed(0)
     model = decoder(config(**copy.deepcopy(keys)))
     # The library does not initialise the routers and experts of every family.
@@ -110,7 +113,7 @@ def test_every_family_is_balanced(router, tmp_path):
     check_balancing(model, tmp_path)
 
 
-@pytest.mark.parametrize("name", ["SolarOpen", "Qwen2Moe", "Mixtral", "GraniteMoe", "GptOss"])
+@pytest.mark.parametrize("name", ["SolarOpen", "Qwen2Moe", "Mixtral", "GraniteMoe", "GptOss", "Mistral4"])
 def test_every_form_works_in_bfloat16_with_checkpointing(name, tmp_path):
     """The same holds in half precision, where logits tie, and if the backward pass repeats the layers."""
     model = tiny(f"{name}Model")
@@ -135,6 +138,42 @@ def test_a_router_of_logits_is_biased_on_its_softmax():
     assert gates[0].tolist() == pytest.approx([5 / 6, 1 / 6])
 
 
+@pytest.mark.parametrize(
+    ("name", "keys"),
+    [
+        ("DeepseekV2", {}),
+        ("DeepseekV2", {"topk_method": "greedy"}),
+        ("Mistral4", {}),
+        ("Mistral4", {"topk_group": 2, "norm_topk_prob": False}),
+    ],
+)
+def test_a_common_bias_keeps_the_groups_and_the_gates_of_the_router(name, keys):
+    """Such a bias changes no ranking, but the balancer selects by itself."""
+    model = tiny(f"{name}Model", **keys)
+    router = model.layers[0].mlp.gate
+    inputs = torch.randn(300, 16)
+    _, gates, experts = router(inputs)
+    fedsim.moe.balance(model)
+    router.balancer.bias += 0.125
+    _, new_gates, new_experts = router(inputs)
+    empty = torch.zeros(300, 8)
+    torch.testing.assert_close(empty.scatter(1, new_experts, new_gates), empty.scatter(1, experts, gates))
+
+
+def test_deepseek_v4_keeps_its_fixed_routers_and_is_balanced_on_its_own_scores():
+    """One update of quantile balancing evens out the loads only if it knows the scores by which the router selects."""
+    model = tiny("DeepseekV4Model", mlp_layer_types=["hash_moe", "moe"])
+    expected = model(TOKENS).last_hidden_state
+    balancers = fedsim.moe.balance(model, bias_rule="qb", ema=0, rule_rounds=20)
+    assert len(balancers) == 1
+    assert torch.equal(model(TOKENS).last_hidden_state, expected)
+    balancers.update()
+    assert balancers.maxvio > 0.3
+    model(TOKENS)
+    balancers.update()
+    assert balancers.maxvio < 0.1
+
+
 def test_other_gates_are_a_veto():
     """A listed router that computes other gates, as it may in another version, is refused in its first pass."""
     model = tiny("GptOssModel")
@@ -156,7 +195,7 @@ def test_layers_that_bypass_their_routers_get_a_warning():
         outputs(model)
 
 
-@pytest.mark.parametrize("name", ["DeepseekV2", "Phimoe", "MiniMaxM2"])
+@pytest.mark.parametrize("name", ["Phimoe", "MiniMaxM2"])
 def test_another_router_is_refused_by_name(name):
     """The supported routers of the same model get neither balancers nor hooks."""
     model = torch.nn.ModuleList([tiny("GraniteMoeModel"), tiny(f"{name}Model")])
