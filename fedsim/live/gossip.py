@@ -60,11 +60,12 @@ class Gossip:
         ends: `[m, 2]` node numbers.
         side: from `starts`.
         lock: held while the state is read or changed. Gradients use it, too.
+        follows_links: whether `n_planned` and `busy_seconds` include the effects of waiting for answers.
     """
 
     def __init__(
         self, layout: Layout, row: Ints, ends: Ints, side: Ints, moves: Moves, log: Log, connections: Mesh,
-        lock: threading.Lock,
+        lock: threading.Lock, follows_links: bool,
     ) -> None:  # fmt: skip
         self._row_of_node = row  # `[n]`: the row of each node, negative for nodes of other ranks
         self._ends = ends  # `[m, 2]`: the two nodes of each edge
@@ -73,6 +74,8 @@ class Gossip:
         self._log = log
         self._mesh = connections
         self._lock = lock
+        self._follows_links = follows_links
+        self._n_excused = 0  # exchanges that this `serve` has dropped because of slow links, and that may be missing
         self._nodes = layout.nodes
         # `[m, 2]`: the rank of both ends of each edge.
         self._rank_of_end = layout.owner(layout.topology.position[ends])
@@ -99,7 +102,7 @@ class Gossip:
     @property
     def busy_seconds(self) -> float:
         """The least time that the exchanges needed: all round trips of one node, or the CPU time of `serve`."""
-        return max(self._cpu_seconds, *self._waiting_seconds)
+        return max(self._cpu_seconds, *self._waiting_seconds) if self._follows_links else self._cpu_seconds
 
     def serve(self, ticks: Batch, now: Callable[[], float], until: float, unit: float) -> None:
         """Exchange messages until the time is up, and then until no node waits for another one.
@@ -113,6 +116,7 @@ class Gossip:
             unit: seconds of one unit.
         """
         self._now = now
+        self._n_excused = 0
         cpu_at_start = time.thread_time()
         quiet_peers = set()
         next_tick = 0  # an index into `ticks`
@@ -134,7 +138,7 @@ class Gossip:
             if is_time_up and not is_quiet:
                 is_quiet = self._try_to_become_quiet()
             if is_quiet and quiet_peers.issuperset(self._mesh.peers):
-                self.n_planned = len(postponed) + len(ticks.time) - len(self.postponed_edges)
+                self.n_planned = len(postponed) + len(ticks.time) - len(self.postponed_edges) - self._n_excused
                 self._cpu_seconds += time.thread_time() - cpu_at_start
                 return
 
@@ -159,6 +163,8 @@ class Gossip:
         """
         for queue in self._due_edges:
             self.postponed_edges += islice(queue, MOST_POSTPONED)
+            if not self._follows_links:
+                self._n_excused += max(len(queue) - MOST_POSTPONED, 0)
             queue.clear()
         has_unanswered_outgoing_offer = self._awaits_answer.any()
         has_unanswered_incoming_offer = any(self._waiting_offers)

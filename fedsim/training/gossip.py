@@ -8,7 +8,7 @@ A meeting is a call that all ranks make together, such as `optimizer.eval()`. Th
 has arrived, and starts again with the next step.
 
 The first steps of all ranks also give the weights for unequal speeds (`api/speeds.py`), which then stay fixed.
-Slow links stretch the unit, as in live runs.
+Slow links stretch the unit of a method that needs its planned rates, as in live runs.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.algorithm import DynamicsAlgorithm
 from fedsim.api.frozen import field_values
-from fedsim.api.speeds import SpeedRule, Speeds
+from fedsim.api.speeds import SpeedRule, Speeds, needs_planned_rates
 from fedsim.columns import Counts
 from fedsim.engine.events import kernel
 from fedsim.engine.features.throttle import Throttle
@@ -245,6 +245,7 @@ class GossipDriver:
             method.seed,
             unit=None,
             throttle=Throttle(),
+            follows_links=needs_planned_rates(self._algorithm, method.setting),
         )
         runner.start()
         del problem.ask

@@ -16,10 +16,12 @@ from fedsim.results.migrations.tables_of_1 import table_defaults
 if TYPE_CHECKING:
     from fedsim.results.migrations import Facts, Files
 
+_RULES = ("literal_columns", "stretches_every_unit", "returns_last_point")
+
 
 def run(facts: Facts, files: Files) -> Facts:
     if "topology" in facts:  # The run has started.
-        facts = facts | {"kept_rules": [*facts.get("kept_rules", ()), "literal_columns"]}
+        facts = facts | {"kept_rules": [*facts.get("kept_rules", ()), *_RULES]}
     if steps := _uncovered_steps(facts):
         facts = facts | {"non_private": facts.get("non_private", {}) | {"steps": steps}}
     return facts
@@ -55,7 +57,7 @@ def with_defaults(sections: dict[str, Any], base: Path) -> dict[str, Any]:
     """Return the sections of one run, with the old value of each changed default that they do not set."""
     if "problem_defaults" not in sections:  # An earlier step has set those of its format.
         sections = sections | {"problem_defaults": table_defaults(sections.get("problem"), sections["study"], base)}
-    sections = sections | {"kept_rules": ["literal_columns"]}
+    sections = sections | {"kept_rules": [*_RULES]}
     if "algorithm" in sections:
         sections["algorithm"] = _with_theorem4(sections, base)
     return sections
