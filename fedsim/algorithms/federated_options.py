@@ -53,6 +53,7 @@ class Federated(WithServer):
     """
 
     reference: ClassVar[dict[str, Any]] = {}
+    _written: ClassVar[frozenset[str]] = frozenset()  # the options that a script has set to their defaults
 
     local_steps: Count = 10
     weights: list[NonNegativeFloat] | None = None
@@ -60,6 +61,18 @@ class Federated(WithServer):
     safeguard: bool = False
     repeat_query: bool = False
     preset: Preset = "default"
+
+    def __new__(cls, *_: Any, **options: Any) -> Self:
+        """Remember the arguments that equal their defaults, because no preset may replace them."""
+        method = super().__new__(cls)
+        defaults = {option.name: option.default for option in fields(cls) if option.init}
+        # `dataclasses.replace` passes all options, which says nothing about them.
+        if options.keys() < defaults.keys():
+            preset = options.get("preset", cls.preset)
+            at_risk = cls._options_of_preset("few_queries" if preset == "auto" else preset).keys() & options.keys()
+            if written := frozenset(name for name in at_risk if options[name] == defaults[name]):
+                object.__setattr__(method, "_written", written)
+        return method
 
     @model_validator(mode="before")
     @classmethod
@@ -86,7 +99,7 @@ class Federated(WithServer):
             return {}
         values = field_values(self)
         at_default = {option.name for option in fields(self) if option.init and values[option.name] == option.default}
-        return {name: value for name, value in options.items() if name in at_default}
+        return {name: value for name, value in options.items() if name in at_default - self._written}
 
     def resolve(self, setting: Setting) -> Self:
         """Check the clients' weights and the precision, and apply the preset."""

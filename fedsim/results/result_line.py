@@ -43,7 +43,7 @@ def course_of(run: Any, name: str) -> str:
 
 
 def verdicts_of(run: Any) -> list[str]:
-    """Return whether a finished run without a horizon has converged, and the goals of `stop` that it has missed."""
+    """Return whether a finished run without a horizon has converged, its best point, and its missed goals."""
     if run.outcome != "finished":
         return []
     cause, verdicts = run.ending.cause, []
@@ -52,6 +52,10 @@ def verdicts_of(run: Any) -> list[str]:
         verdicts.append(f"converged after {with_unit(clock, run.last(clock))}")
     elif run.has(CONVERGENCE_ERROR):
         verdicts.append(f"stopped at {run.ending}, before convergence")
+    if run.facts.get("returns_best"):
+        best, last = (as_text("loss", loss) for loss in (np.nanmin(run.column("loss")), run.column("loss")[-1]))
+        if best != last:
+            verdicts.append(f"the returned point is the best recorded one, with the loss {best}; the last has {last}")
     stop = run.settings.get("stop") or {}
     goals = [name for name in stop if run.has(name) and column_of(name).kind == "metric" and cause != "goal"]
     return verdicts + [f"missed the goal {stop[name]:g}: {name} is {as_text(name, run.last(name))}" for name in goals]

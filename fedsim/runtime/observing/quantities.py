@@ -65,7 +65,7 @@ class Quantities:
                     raise error
 
         declared = score_directions(scenario.record)
-        deciding = ((scenario.keep or {}).get("best"), scenario.tuned_on, *(scenario.stop or {}))
+        deciding = (scenario.kept_metric, scenario.tuned_on, *(scenario.stop or {}))
         for name in self.names:
             if name in deciding and OF_COLUMN + name not in declared:
                 best = "highest" if scenario.higher_is_better(name) else "lowest"

@@ -290,7 +290,7 @@ def _usable_checkpoints(finished: Result, longer: Scenario) -> list[dict[str, An
     if finished.facts.get("has_secret_samples"):
         return []  # Their seed depends on the horizon.
     old_horizon = horizon_of(finished)
-    keeps_best_model = longer.keep is not None
+    keeps_best_model = longer.kept_metric or finished.facts.get("returns_best")
     if keeps_best_model and not _observes_at(longer, old_horizon):
         return []  # The saved best model may stem from an observation that the longer run does not make.
     # `rows` counts the observations before a checkpoint. These must not include the last one, at the old horizon.

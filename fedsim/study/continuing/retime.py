@@ -132,7 +132,8 @@ def _has_same_sections(source: Result, scenario: Scenario) -> bool:
     """Return whether a finished run has computed, recorded and kept what this scenario asks for."""
     has_same_digest = source.facts["scenario_digest"] == scenario.digest()
     # The section `keep` asks for a saved model. The scenario must ask for none, or for the one that `source` has.
-    has_kept_enough = scenario.keep in (None, source.settings.get("keep"))
+    kept = source.settings.get("keep")
+    has_kept_enough = scenario.keep == kept or (scenario.keep is None and kept != {"best": "none"})
     return has_same_digest and source.facts["inputs"].get("section record") == dict(scenario.record) and has_kept_enough
 
 
