@@ -74,7 +74,7 @@ def export(
     refuse_as_output(file, [run])
     which = _which_model(node, best)
     # The notes on this instance do not concern the file, which lacks all state outside of the `state_dict`.
-    model, _ = read_model(run.complete_folder, "mean" if which is None else which, trained_in=run.folder)
+    model, _ = read_model(run.complete_folder, which, trained_in=run.folder)
     for note in notes_on_choice(run, which):
         _note(note)
     if isinstance(model, torch.nn.Module):

@@ -16,7 +16,7 @@ from fedsim.system.authors import is_of_fedsim
 
 
 def with_preset(sections: dict[str, Any], base: Path) -> dict[str, Any]:
-    """Return the sections of a run with `few_queries` for `auto` if it applies. `keep.best: none` overrules a preset."""
+    """Return a run's sections with `few_queries` if it applies. Under `keep.best: none`, it returns the last point."""
     section = sections.get("algorithm")
     keys = {"preset": "few_queries"} if gets_few_queries(sections, base) else {}
     has_preset = bool(keys) or _key_of(section, "preset") == "few_queries"
@@ -30,7 +30,7 @@ def with_preset(sections: dict[str, Any], base: Path) -> dict[str, Any]:
 
 
 def gets_few_queries(sections: Mapping[str, Any], base: Path) -> bool:
-    """Return whether a run or a variant leaves the preset open, and has a custom black box and only a budget of calls."""
+    """Return whether sections leave the preset open, and have a custom black box and only a budget of calls."""
     section = sections.get("algorithm")
     if (_key_of(section, "preset") or getattr(algorithm_class(section, base), "preset", None)) != "auto":
         return False

@@ -60,7 +60,22 @@ def with_defaults(sections: dict[str, Any], base: Path) -> dict[str, Any]:
     sections = sections | {"kept_rules": [*_RULES]}
     if "algorithm" in sections:
         sections["algorithm"] = _with_theorem4(sections, base)
+        sections["algorithm"] = _with_paper_values(sections["algorithm"], base)
     return sections
+
+
+def _with_paper_values(section: Any, base: Path) -> Any:
+    """Return the section or the object of a method. FZooS had the preset `default` on every problem."""
+    from fedsim.algorithms.federated_options import Federated
+    from fedsim.scenario.learning_rate import algorithm_class
+
+    if isinstance(method := getattr(section, "value", None), Federated):
+        # A preset also replaced the arguments that equalled their defaults, which this copy forgets.
+        changes = {"preset": "default"} if method.preset == "auto" else {}
+        return replace(section, value=replace(method, **changes)) if changes or method._written else section
+    if isinstance(section, Mapping) and getattr(algorithm_class(section, base), "preset", None) == "auto":
+        return {"preset": "default", **section}
+    return section
 
 
 def _with_theorem4(sections: dict[str, Any], base: Path) -> Any:

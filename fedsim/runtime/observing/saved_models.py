@@ -28,6 +28,7 @@ from fedsim.results.models import BEST_FILE, NODES_FILE, cache_module, write_mea
 from fedsim.results.preparation_file import fitted_of
 from fedsim.results.recorder import read_metrics
 from fedsim.results.unlisted_state import UnlistedState
+from fedsim.runtime.best_point import returns_best_point
 from fedsim.runtime.observing.padded_models import padded_mean, padded_width, write_padded_rows
 from fedsim.scenario.own_data import is_verifying
 
@@ -56,7 +57,8 @@ class ModelSaver:
         self._observer = observer
         self._folder = folder
         self._slot: int = getattr(prepared.algorithm, "_stored_slot", 0)  # See `padded_models.py`.
-        self._metric = (prepared.scenario.keep or {}).get("best")
+        self._is_best_wanted = returns_best_point(prepared, observer.names)
+        self._metric = "loss" if self._is_best_wanted else prepared.scenario.kept_metric
         # Values are multiplied by this sign, so that higher is better. Without a metric, it is never used.
         self._sign = 1.0 if prepared.scenario.higher_is_better(str(self._metric)) else -1.0
         # Only rank 0 reads the recorded values. But all ranks must agree when a model is better, since they then
@@ -79,6 +81,11 @@ class ModelSaver:
     def keeps_best(self) -> bool:
         """Whether the scenario asks for the best model."""
         return self._metric is not None and not is_verifying()
+
+    @property
+    def returns_best(self) -> bool:
+        """Whether the result of the run is its best recorded point. There is none if every loss has failed."""
+        return self._is_best_wanted and not math.isnan(self._best_score)
 
     def save_if_best(self, observation: Observation) -> None:
         """Save the mean of the observed models if they are the best so far."""
