@@ -34,8 +34,9 @@ def gets_few_queries(sections: Mapping[str, Any], base: Path) -> bool:
     section = sections.get("algorithm")
     if (_key_of(section, "preset") or getattr(algorithm_class(section, base), "preset", None)) != "auto":
         return False
-    limits = sections.get("stop"), _key_of(sections.get("select"), "budget")
-    has_budget = any(_key_of(limit, cost) for limit in limits for cost in ("queries", "queries_per_node"))
+    select = sections.get("select")
+    is_budget_of_study = _key_of(select, "budget") and _key_of(select, "cost") in ("queries", "queries_per_node")
+    has_budget = bool(is_budget_of_study or _key_of(sections.get("stop"), "queries"))
     has_horizon = _key_of(sections.get("schedule"), "horizon") is not None
     return has_budget and not has_horizon and _is_custom_black_box(sections.get("problem"), base)
 

@@ -5,18 +5,18 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.launching import cli
 from support.runs import interrupted_run, prepared_run
 
 import fedsim
 from fedsim.algorithms.fedzo import FedZO
 from fedsim.algorithms.fzoos import FZooS
-from fedsim.cli import main
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.results.saved_scenarios import load_again
 from fedsim.scenario.load import load_study
 
 CALLS = []
-START = [0.41, 0.4]
+START = [0.4, 0.4]
 
 
 @pytest.fixture(autouse=True)
@@ -41,6 +41,10 @@ class Box(BlackBox):
     def __init__(self, n=4):
         super().__init__(n, 2, 0.0)
 
+    @classmethod
+    def from_scenario(cls, parameters, n, seed, base):
+        return cls(n)
+
     def evaluate(self, points, node):
         return (points**2).sum(-1)
 
@@ -53,8 +57,9 @@ BUDGET = {
     "stop": {"queries": 140},
 }
 RING = {"topology": {"kind": "ring", "n": 4}, "algorithm": {"kind": "fzoos_gossip"}}
-# These steps leave the start, which is next to the minimiser, and are too long to return.
-RESTLESS = {"algorithm": {"kind": "fedzo", "lr": 0.3, "local_steps": 1}, "stop": None, "schedule": {"horizon": 3}}
+SELECT = {"to": "loss=1e-9", "cost": "queries", "budget": 140}
+# The start is the minimiser, and the clients' unequal steps leave it.
+RESTLESS = {"algorithm": {"kind": "fedzo", "lr": 0.3, "local_steps": 2}, "stop": None, "schedule": {"horizon": 3}}
 
 
 # The preset
@@ -103,8 +108,8 @@ class Thorough(FZooS):
         {"algorithm": {"kind": "fzoos", "active": 5}},
         {"algorithm": FZooS(active=5)},
         {"algorithm": FZooS(preset="few_queries", active=5), "schedule": {"horizon": 2}},
-        {"algorithm": FZooS(), "variants": {"a": {"algorithm.active": 5}}},
-        {"algorithm": FZooS(active=5), "variants": {"a": {"algorithm.kernel": "matern52"}}},
+        {"algorithm": FZooS(), "sweep": {"algorithm.active": [5]}},
+        {"algorithm": FZooS(active=5), "sweep": {"algorithm.kernel": ["matern52"]}},
         {"algorithm": Thorough()},
     ],
 )
@@ -121,19 +126,18 @@ def test_an_object_also_keeps_its_options_under_the_preset_of_the_authors_code()
 @pytest.mark.slow
 @pytest.mark.parametrize("method", [{"kind": "fzoos"}, FZooS()], ids=["section", "object"])
 def test_a_search_starts_from_the_preset(method):
-    select = {"metric": "loss", "budget": {"queries": 140}, "trials": 2, "seeds": [1]}
-    far = {"problem": BOWL | {"start": [0.9, 0.9]}, "record": {"every": 1}}
+    select = SELECT | {"trials": 2, "seeds": [1]}
+    far = {"problem": BOWL | {"function": bowl, "start": [0.9, 0.9]}, "record": {"every": 1}}
     study = fedsim.sweep(
         BUDGET | far | {"algorithm": method, "stop": None, "select": select, "baselines": [], "variants": {"a": {}}}
     )
-    first = study.tuning[0]
+    first = study.tuning.runs[0]
     assert first.facts["cell"]["algorithm.optimiser.step.from"] == 0.1
     assert first.digest == fedsim.run(BUDGET | far, seed=1, data_seed=0).digest
 
 
 def test_a_stored_study_keeps_the_values_of_the_paper_and_its_search():
-    select = {"metric": "loss", "budget": {"queries": 140}}
-    source = load_study(BUDGET | {"stop": None, "select": select, "baselines": ["fzoos"]}).source
+    source = load_study(BUDGET | {"stop": None, "select": SELECT, "baselines": ["fzoos"]}).source
     source |= {"survey": {"scales": {}}}
     new, old = load_again(source), load_again(source | {"scenario_format": 1})
     assert "algorithm.optimiser.step.from" in new.axes["fzoos"]
@@ -160,19 +164,18 @@ def test_a_run_returns_its_best_recorded_point_without_a_further_call(sections):
     assert n_calls[0] == n_calls[1] > 0
     assert loss_at(run.model()) == pytest.approx(losses.min()) == pytest.approx(loss_at(np.array(START)))
     assert loss_at(last.model()) == pytest.approx(losses[-1])
-    assert losses[-1] > 1.01 * losses[0]
+    assert losses[-1] > (1 + 1e-5) * losses[0]
     np.testing.assert_array_equal([run.model("mean"), run.model(1)], [last.model(), last.model(1)])
     np.testing.assert_array_equal(losses, last.column("loss"))
 
 
 @pytest.mark.slow
-def test_the_printed_and_the_exported_point_are_the_best_one(capsys):
+def test_the_printed_and_the_exported_point_are_the_best_one(tmp_path):
     Path("s.yaml").write_text(json.dumps(BUDGET | RESTLESS))
-    main(["run", "s.yaml", "--folder", "run", "--no-plot"])
-    main(["export", "run", "point.npy"])
-    printed = " ".join(capsys.readouterr().out.split())
-    assert f"with the loss 0.0201; the last has {fedsim.load('run').last('loss'):.4g}" in printed
-    assert "point [0.41, 0.4]" in printed
+    printed = " ".join(cli("run", "s.yaml", "--folder", "run", "--no-plot", cwd=tmp_path).stdout.split())
+    cli("export", "run", "point.npy", cwd=tmp_path)
+    assert f"with the loss 0.02; the last has {fedsim.load('run').last('loss'):.4g}" in printed
+    assert "point [0.4, 0.4]" in printed
     assert np.load("point.npy") == pytest.approx(START)
 
 
@@ -203,4 +206,4 @@ def test_a_resumed_or_extended_run_still_has_its_start():
     Path("s.yaml").write_text(json.dumps(BUDGET | RESTLESS | {"checkpoint": {"every": 1}}))
     interrupted_run("s.yaml", at=2, folder="run")
     assert fedsim.resume("run").model() == pytest.approx(START)
-    assert fedsim.resume("run", schedule={"horizon": 4}).model() == pytest.approx(START)
+    assert fedsim.resume("run", overrides={"schedule.horizon": 4}).model() == pytest.approx(START)

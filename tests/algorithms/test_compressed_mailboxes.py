@@ -1,0 +1,47 @@
+"""The guide's recipe for SWIFT with compressed messages."""
+
+import re
+import runpy
+from pathlib import Path
+
+import pytest
+
+import fedsim
+from fedsim.api.traits import Traits
+
+pytestmark = pytest.mark.slow
+
+RECIPES = Path(__file__).parents[2] / "docs" / "guide" / "recipes.md"
+TASK = {
+    "topology": {"kind": "ring", "n": 4},
+    "problem": {"kind": "ridge", "l2": 0.1, "data": {"kind": "synthetic_regression", "samples": 10, "dim": 20}},
+    "start": {"kind": "normal"},
+    "schedule": {"horizon": 600},
+    "record": {"every": 600},
+}
+
+
+@pytest.fixture
+def blocked_swift(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (code,) = re.findall(r"^# file: blocked_swift\.py\n(.*?)^```", RECIPES.read_text(), re.M | re.S)
+    Path("blocked_swift.py").write_text(code)
+    return runpy.run_path("blocked_swift.py")["BlockedSwift"]
+
+
+def test_it_gets_as_close_as_swift_with_a_fraction_of_the_bytes(blocked_swift):
+    """The nodes start at different points."""
+    plain, short = (fedsim.run(TASK, algorithm=one) for one in ({"kind": "swift", "eta": 0.01}, blocked_swift(0.01)))
+    assert short.last("distance") < 3 * plain.last("distance") < 0.1 * plain.column("distance")[0]
+    assert short.last("bytes") < plain.last("bytes") / 5
+
+
+@pytest.mark.parametrize(
+    ("members", "upload", "loss"),
+    [({"newest_only": True}, 0.001, 0.0), ({"traits": Traits("dim", exact=False, changing=True)}, 100, 0.05)],
+    ids=["replaced", "lost"],
+)
+def test_a_missing_message_is_an_error(blocked_swift, members, upload, loss):
+    cluster = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": upload}, "loss": loss}
+    with pytest.raises(fedsim.RunError, match=r"node \d lacks message \d+ of node \d"):
+        fedsim.run(TASK, algorithm=type("Careless", (blocked_swift,), members)(0.01), cluster=cluster)
