@@ -8,6 +8,7 @@ import pytest
 
 import fedsim
 from fedsim.api.traits import Traits
+from fedsim.compression import TopK
 
 pytestmark = pytest.mark.slow
 
@@ -29,11 +30,13 @@ def blocked_swift(tmp_path, monkeypatch):
     return runpy.run_path("blocked_swift.py")["BlockedSwift"]
 
 
-def test_it_gets_as_close_as_swift_with_a_fraction_of_the_bytes(blocked_swift):
-    """The nodes start at different points."""
-    plain, short = (fedsim.run(TASK, algorithm=one) for one in ({"kind": "swift", "eta": 0.01}, blocked_swift(0.01)))
-    assert short.last("distance") < 3 * plain.last("distance") < 0.1 * plain.column("distance")[0]
-    assert short.last("bytes") < plain.last("bytes") / 5
+def test_it_follows_swift_and_converges_with_a_fraction_of_the_bytes(blocked_swift):
+    """The nodes start at different points. With all entries, only the first wakes differ from those of SWIFT."""
+    methods = {"kind": "swift", "eta": 0.01}, blocked_swift(0.01, TopK(k=20)), blocked_swift(0.01, TopK(k=5))
+    swift, whole, short = (fedsim.run(TASK, algorithm=method) for method in methods)
+    assert whole.last("distance") == pytest.approx(swift.last("distance"), rel=0.05)
+    assert short.last("distance") < 0.01 * short.column("distance")[0]
+    assert short.last("bytes") < 0.35 * swift.last("bytes")
 
 
 @pytest.mark.parametrize(

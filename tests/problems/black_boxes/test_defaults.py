@@ -5,6 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 from support.launching import cli
 from support.runs import interrupted_run, prepared_run
 
@@ -173,10 +174,10 @@ def test_a_run_returns_its_best_recorded_point_without_a_further_call(sections):
 def test_the_printed_and_the_exported_point_are_the_best_one(tmp_path):
     Path("s.yaml").write_text(json.dumps(BUDGET | RESTLESS))
     printed = " ".join(cli("run", "s.yaml", "--folder", "run", "--no-plot", cwd=tmp_path).stdout.split())
-    cli("export", "run", "point.npy", cwd=tmp_path)
+    cli("export", "run", "point.pt", cwd=tmp_path)
     assert f"with the loss 0.02; the last has {fedsim.load('run').last('loss'):.4g}" in printed
     assert "point [0.4, 0.4]" in printed
-    assert np.load("point.npy") == pytest.approx(START)
+    assert torch.load("point.pt")["x"].tolist() == pytest.approx(START)
 
 
 @pytest.mark.slow
