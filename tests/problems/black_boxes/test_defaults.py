@@ -1,6 +1,7 @@
 """A custom black box gets the preset for few calls under a budget, and returns its best recorded point."""
 
 import json
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -13,8 +14,11 @@ import fedsim
 from fedsim.algorithms.fedzo import FedZO
 from fedsim.algorithms.fzoos import FZooS
 from fedsim.problems.black_boxes.base import BlackBox
+from fedsim.results.migrations import with_defaults_of
 from fedsim.results.saved_scenarios import load_again
+from fedsim.runtime.best_point import returns_best_point
 from fedsim.scenario.load import load_study
+from fedsim.scenario.runs import KeptDefaults
 
 CALLS = []
 START = [0.4, 0.4]
@@ -144,6 +148,15 @@ def test_a_stored_study_keeps_the_values_of_the_paper_and_its_search():
     assert "algorithm.optimiser.step.from" in new.axes["fzoos"]
     assert old.axes["fzoos"]["algorithm.optimiser.step"].start == 0.01
     assert {run.algorithm["preset"] for run in old.runs} == {"default"}
+
+
+def test_a_stored_run_keeps_the_options_of_its_object_and_its_last_point():
+    """Its preset has replaced an argument that had the value of the paper."""
+    kept = KeptDefaults(1, partial(with_defaults_of, 1))
+    for method, options in (FZooS(), (10, 5)), (FZooS(preset="few_queries", active=5), (3, 0)):
+        p = prepared_run(BUDGET | {"algorithm": method}, kept=kept)
+        assert (p.algorithm.local_steps, p.algorithm.active) == options
+        assert not returns_best_point(p, ["loss"])
 
 
 # The best point
