@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.algorithm import DynamicsAlgorithm
 from fedsim.api.frozen import field_values
-from fedsim.api.speeds import SpeedRule, Speeds, needs_planned_rates
+from fedsim.api.speeds import SpeedRule, Speeds
 from fedsim.columns import Counts
 from fedsim.engine.events import kernel
 from fedsim.engine.features.throttle import Throttle
@@ -245,7 +245,7 @@ class GossipDriver:
             method.seed,
             unit=None,
             throttle=Throttle(),
-            follows_links=needs_planned_rates(self._algorithm, method.setting),
+            follows_links=self._algorithm._needs_planned_rates(method.setting),
         )
         runner.start()
         del problem.ask
