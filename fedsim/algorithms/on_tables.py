@@ -122,9 +122,8 @@ class OnTables(PrivateAlgorithm):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         if self._units is None:
             return super().constants(setting)
-        keys = {name: value for name in ("eta", *self.radii) if (value := getattr(self, name))}
-        of_steps = [
-            Constant(name, float(value), "for standardised columns, in round 0") for name, value in keys.items()
+        radii = [
+            Constant(name, value, "for standardised columns") for name in self.radii if (value := getattr(self, name))
         ]
         share = Constant("standardise", self._scaling_share, "share of the budget for means and deviations")
-        return (*super().constants(setting), *of_steps, share)
+        return (*super().constants(setting), *radii, share)

@@ -13,7 +13,7 @@ from fedsim.algorithms.federated import ServerState
 from fedsim.algorithms.on_tables import OnTables
 from fedsim.algorithms.optimisers import PLAIN, SGD, UpdateRule
 from fedsim.algorithms.private import PrivateAlgorithm, radius
-from fedsim.api.algorithm import Auto, Draws, Oracle, Provenance, Setting
+from fedsim.api.algorithm import Auto, Constant, Draws, Oracle, Provenance, Setting
 from fedsim.api.privacy import Charge, Clip, Planned, Release, Spend, Subsample
 from fedsim.api.ranges import Positive, Share
 from fedsim.api.requests import Shared
@@ -74,6 +74,10 @@ class DPGD(OnTables):
         if self._units and getattr(self.optimiser, "weight_decay", 0):
             raise InputError("algorithm.optimiser.weight_decay: standardise does not support it. Use problem.l2")
         return super().resolve(setting)
+
+    def constants(self, setting: Setting) -> tuple[Constant, ...]:
+        step = [Constant("eta", float(self.eta), "first step for standardised columns")] if self._units else []
+        return (*super().constants(setting), *step)
 
     @property
     def charge(self) -> Charge:
