@@ -1,10 +1,10 @@
 # yaml-language-server: $schema=../fedsim/schema.json
 name: clusters
 claim: >-
-  Which method is fastest depends on the cluster. In a rack, all four methods reach 80 % test accuracy in 0.9 to 1.5 s,
-  and DADAO is the fastest. Over a WAN, A2CiD2 needs 2 s, FedAvg 3 s, gradient tracking 11 s and DADAO 15 s. A2CiD2
-  keeps its published step on purpose, although a note says that it favours the fast phones. The methods have fixed
-  values, and are not tuned.
+  Which method is fastest depends on the cluster. In a rack, all four methods reach 80 % test accuracy in 1.3 to 1.5 s.
+  On phones, A2CiD2 needs 1.6 s, FedAvg 2.7 s, gradient tracking 10 s and DADAO 12 s. Between sites, they need 1, 3, 11 and
+  22 s. The accuracy is that of the mean model, which A2CiD2 reaches with few exchanges. It keeps its published step on
+  purpose, although a note says that it favours the fast phones. The methods have fixed values, and are not tuned.
 seed: 0
 topology: {kind: torus, rows: 4, columns: 5}
 problem:

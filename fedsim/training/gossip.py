@@ -8,7 +8,7 @@ A meeting is a call that all ranks make together, such as `optimizer.eval()`. Th
 has arrived, and starts again with the next step.
 
 The first steps of all ranks also give the weights for unequal speeds (`api/speeds.py`), which then stay fixed.
-Slow links stretch the unit of a method that needs its planned rates, as in live runs.
+Slow links stretch the unit of a method with a flow, as in live runs.
 """
 
 from __future__ import annotations
@@ -245,7 +245,7 @@ class GossipDriver:
             method.seed,
             unit=None,
             throttle=Throttle(),
-            follows_links=self._algorithm._needs_planned_rates(method.setting),
+            follows_links=bool(self._algorithm.dynamics(method.setting).flow.any()),
         )
         runner.start()
         del problem.ask
