@@ -110,7 +110,7 @@ bench: $(VENV)/.test
 	$(BIN)/python -m benchmarks.tuned_studies
 	$(BIN)/python -m benchmarks.large_models
 	$(BIN)/python -m benchmarks.paper_sizes
-	$(BIN)/python -m benchmarks
+	$(BIN)/python -m benchmarks.defaults
 
 # Tunes the tasks of scenarios/suite again, or only TASKS="sparse private". Repeat it after an interruption.
 suite: $(VENV)/.installed

@@ -1,1 +1,1 @@
-"""Speed, measured and never asserted: `make bench`, or `python -m benchmarks -k mixing`."""
+"""Speed is measured here, and never asserted. `make bench` runs the main benchmarks."""
