@@ -33,16 +33,17 @@ HOOKS_ENV_VARIABLE = "FEDSIM_HOOKS"
 
 
 @contextmanager
-def hooks(names: Sequence[str]) -> Iterator[None]:
+def hooks(names: Sequence[str], progress: Progress | None = None) -> Iterator[None]:
     """Have all runs inside the `with` statement call the hooks of these names.
 
     A name is `file.py:name` or `package.module:name`, relative to the working directory. The names are put into an
-    environment variable, so that they also reach runs in worker processes.
+    environment variable, so that they also reach runs in worker processes. A user's `progress` function cannot reach
+    these, but they record the same metrics as the runs that call it.
 
     Raises:
         InputError: there is no such hook.
     """
-    if not names:
+    if not names and (HOOKS_ENV_VARIABLE in os.environ or not has_user_hook(progress)):
         yield
         return
     for name in names:

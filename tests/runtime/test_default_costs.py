@@ -7,6 +7,7 @@ import pandas as pd
 import pytest
 import torch
 import yaml
+from support.formats import unpack
 from support.launching import launch
 from support.runs import interrupted_run
 
@@ -19,6 +20,7 @@ from fedsim.runtime.shared_optima import shared_optimum, sharing_optima
 pytestmark = pytest.mark.slow
 
 DATA = {"kind": "synthetic_regression", "samples": 30, "dim": 4}
+TWO = {"slow": {}, "fast": {"algorithm.eta": 0.004}}
 TASK = {
     "topology": {"kind": "ring", "n": 4},
     "problem": {"kind": "ridge", "l2": 0.1, "data": DATA},
@@ -45,7 +47,7 @@ def rows_of(run):
 
 
 def test_a_large_problem_has_the_same_rows_alone_in_a_job_and_after_a_resume(tmp_path):
-    """Its loss has a value whenever the round has grown by 2 %. The values and the digest are those of a full record."""
+    """The loss has a value whenever the round has grown by 2 %. Values and digest are those of a full record."""
     large = TASK | {"problem": {"kind": "ridge", "l2": 0.1, "data": DATA | {"samples": 6000, "dim": 50}}}
     large |= {"algorithm": TASK["algorithm"] | {"batch": {"size": 2}}, "checkpoint": {"every": 70}}
     alone, full = fedsim.run(large, folder="alone"), fedsim.run(large, record={"every": 1})
@@ -71,7 +73,7 @@ def test_a_large_problem_has_the_same_rows_alone_in_a_job_and_after_a_resume(tmp
         {"keep": {"best": "loss"}},
         {"record": {"every": 1}},
         {"progress": lambda *_: None},
-        {"seeds": 2, "select": {"to": "loss=1", "cost": "round"}},
+        {"variants": TWO, "select": {"to": "loss=1", "cost": "round"}},
         {"seeds": 2, "question": {"to": "loss=1", "cost": "round"}},
     ],
     ids=lambda more: [*more][-1],
@@ -89,7 +91,7 @@ def test_a_slow_optimum_is_only_computed_on_request():
         {"record": {"metrics": ["distance"]}},
         {"stop": {"distance": 1e-9}},
         {"keep": {"best": "distance"}},
-        {"seeds": 2, "select": {"to": "distance=1", "cost": "round"}},
+        {"variants": TWO, "select": {"to": "distance=1", "cost": "round"}},
         {"sweep": {"algorithm.eta": [0.001, 0.002]}, "select": {"metric": "distance"}},
     ):
         assert "List it" not in str(fedsim.check(TASK, **more))
@@ -99,14 +101,12 @@ def test_a_slow_optimum_is_only_computed_on_request():
 
 @pytest.mark.usefixtures("_large")
 def test_a_resumed_study_keeps_the_metric_of_its_question():
-    interrupted_run(TASK, at=3, seeds=2, select={"to": "distance=1", "cost": "round"}, folder="study")
+    interrupted_run(TASK, at=3, variants=TWO, select={"to": "distance=1", "cost": "round"}, folder="study")
     assert all(run.has("distance") for run in fedsim.resume("study").runs)
 
 
 @pytest.mark.usefixtures("_large")
 def test_a_stored_run_keeps_its_columns_and_intervals(tmp_path):
-    from support.formats import unpack
-
     folder = unpack("0.15.0/interrupted/rounds", tmp_path / "rounds")
     assert fedsim.resume(folder).metrics[["distance", "loss"]].notna().all(axis=None)
     assert with_defaults_of(1, TASK, tmp_path)["record"] == {"every": 1.0}

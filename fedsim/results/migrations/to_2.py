@@ -16,7 +16,7 @@ from fedsim.results.migrations.tables_of_1 import table_defaults
 if TYPE_CHECKING:
     from fedsim.results.migrations import Facts, Files
 
-_RULES = ("literal_columns", "stretches_every_unit", "returns_last_point")
+_RULES = ("slow_optimum", "literal_columns", "stretches_every_unit", "returns_last_point")
 
 
 def run(facts: Facts, files: Files) -> Facts:
@@ -58,6 +58,10 @@ def with_defaults(sections: dict[str, Any], base: Path) -> dict[str, Any]:
     if "problem_defaults" not in sections:  # An earlier step has set those of its format.
         sections = sections | {"problem_defaults": table_defaults(sections.get("problem"), sections["study"], base)}
     sections = sections | {"kept_rules": [*_RULES]}
+    record, schedule = sections.get("record") or {}, sections.get("schedule")
+    is_live = isinstance(schedule, Mapping) and schedule.get("kind") == "live"
+    if isinstance(record, Mapping) and record.get("every") is None and not is_live:
+        sections["record"] = {**record, "every": 1.0}
     if "algorithm" in sections:
         sections["algorithm"] = _with_theorem4(sections, base)
         sections["algorithm"] = _with_paper_values(sections["algorithm"], base)

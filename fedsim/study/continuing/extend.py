@@ -300,7 +300,7 @@ def _usable_checkpoints(finished: Result, longer: Scenario) -> list[dict[str, An
 
 def _observes_at(scenario: Scenario, time: float) -> bool:
     """Return whether a run makes a regular observation of all its metrics at this round or time."""
-    n_periods = time / scenario.record["every"]
+    n_periods = time / scenario.record.get("every", 1)
     is_regular_observation = abs(n_periods - round(n_periods)) < 1e-9
     # With `record.intervals`, an observation may skip some metrics.
     always_records_all_metrics = not scenario.record.get("intervals")
