@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from dataclasses import replace
-from inspect import getdoc, signature
+from inspect import getdoc, getsource, signature
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +17,7 @@ from fedsim.columns import TABLE
 from fedsim.components import registry
 from fedsim.components.factory import keys_of
 from fedsim.problems.parameters import PERCEPTRONS
+from fedsim.results import facts
 from fedsim.scenario.sections import CLASS_BY_SECTION
 from fedsim.scenario.selection import DefaultQuestion, Select
 from fedsim.topology.generators import BUILT_IN_GENERATORS, Beside, generator_of_kind, keys_of_kind
@@ -82,6 +85,15 @@ COMMON = {
     ("robust", "bad"): "Byzantine clients",
 }
 LEAST = 6
+FACTS = """`result.facts` has the content of a run's `run.json`, or of a study's `study.json`. A key is absent if it does not
+apply, or is not known yet. The files store numbers that are not finite as the texts `inf`, `-inf` and `nan`."""
+TABLES_OF_FACTS = {
+    "Both files": "_FileFacts",
+    "`run.json`": "RunFacts",
+    "The entry `problem`": "ProblemFacts",
+    "The entry `privacy`": "PrivacyFacts",
+    "`study.json`": "StudyFacts",
+}
 
 
 def keys_page() -> str:
@@ -226,8 +238,19 @@ def command_line_page() -> str:
     return f"# Command line\n\n{text.partition(chr(10))[2].strip()}\n"
 
 
+def facts_page() -> str:
+    """Return the reference of `run.json` and `study.json`, from the text below each key in `results/facts.py`."""
+    classes = {node.name: node for node in ast.parse(getsource(facts)).body if isinstance(node, ast.ClassDef)}
+    lines = ["# Facts of runs and studies", "", FACTS, ""]
+    for title, name in TABLES_OF_FACTS.items():
+        keys = [pair for pair in pairwise(classes[name].body) if isinstance(pair[0], ast.AnnAssign)]
+        lines += [f"## {title}", "", "| key | meaning |", "|---|---|"]
+        lines += [f"| `{key.target.id}` | {text.value.value} |" for key, text in keys] + [""]
+    return "\n".join(lines)
+
+
 def references() -> dict[str, str]:
     """Return the generated pages of `docs/reference` by name."""
     pages = {"keys": keys_page(), "columns": columns_page(), "command-line": command_line_page()}
-    pages["topology"] = topology_page()
+    pages |= {"topology": topology_page(), "facts": facts_page()}
     return pages | {section: kinds_page(section) for section in SECTIONS}

@@ -35,7 +35,7 @@ def table(keys: Iterable[Key], name: Callable[[Key], str] = lambda key: f"`{key.
 def linked(values: str) -> str:
     """Replace references to commands, and the forms of a schedule, in the values of a key by links to pages."""
     schedule = r"list of number >= 0(, auto)? or \{kind: constant [^}]*\}"
-    values = re.sub(f", {schedule}", r"\1 or [schedule](../guide/step-sizes.md#schedules)", values)
+    values = re.sub(f", {schedule}", r"\1 or [schedule](../guide/scenarios.md#schedules)", values)
     return re.sub(r"see `fedsim list (\w+)`", r"see [\1](../reference/\1.md)", values)
 
 

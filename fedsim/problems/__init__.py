@@ -20,7 +20,7 @@ A path starts in this package, or else in `fedsim`:
   and the start: `runtime/advice/losses.py`.
 - In which batches do metrics read a network's records? See `networks/metric_batches.py`. Methods keep
   `Loop.evaluation_size`, because `record` enters no digest.
-- What changes if each node has its own term? See `_has_node_terms` and `_prox_is_solve` in `api/problem.py`; the
+- What changes if each node has its own term? See `_has_node_terms` and `_is_program` in `api/problem.py`; the
   methods: `scenario/combinations.py`; the metrics: `runtime/observing/formulas.py`.
 - Why is a `Program` right in any units? `conic.py` fits units to the data, and verifies solutions and verdicts.
   `program.py` joins the nodes' programs, and gives each `node_program.py` its units and prices.

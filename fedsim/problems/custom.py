@@ -83,7 +83,7 @@ def custom_problem(
             f"problem.kind: {spec['kind']}: {who} returned {type(problem).__name__}. Return a fedsim Problem"
         )
 
-    if problem._prox_is_solve:  # The code may keep its Program.
+    if problem._is_program:  # The code may keep its Program.
         problem = problem._with_present_data()  # pyright: ignore[reportAttributeAccessIssue]
     notes = _notes_on_records(problem, records[0]) if records else []
     noise = noise_of_key(options.gradient_noise)

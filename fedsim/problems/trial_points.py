@@ -19,7 +19,7 @@ def trial_points(problem: Problem, x: torch.Tensor, nodes: Nodes | None = None) 
 
     By default, the rows belong to the first nodes.
     """
-    if not problem.has_composite or problem._prox_is_solve:
+    if not problem.has_composite or problem._is_program:
         return x
     try:
         allowed = prox_of(problem, x.clone(), _STEP, np.arange(len(x)) if nodes is None else nodes).detach()

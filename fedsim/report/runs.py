@@ -13,6 +13,7 @@ from fedsim.results.comparison.grouping import dotted_items
 from fedsim.results.labels import published_name
 
 if TYPE_CHECKING:
+    from fedsim.results.facts import ProblemFacts
     from fedsim.results.result import Result, StudyResult
 
 MAX_VALUE_COLUMNS = 6  # largest number of columns with values in a table of constants
@@ -60,7 +61,7 @@ def _graph_name(name: str, n: int, **_: Any) -> str:
     return name if f"n={n}" in name else f"{name} ({n} nodes)"
 
 
-def _problem_name(problem: dict[str, Any]) -> str:
+def _problem_name(problem: ProblemFacts) -> str:
     name = problem.get("model") or problem.get("kind", "custom")
     return f"{name} on {problem['data']}" if problem.get("data") else str(name)
 

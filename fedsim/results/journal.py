@@ -21,6 +21,7 @@ from fedsim.system.locks import holding
 
 if TYPE_CHECKING:
     from fedsim.formats.npz import Pieces
+    from fedsim.results.facts import RunFacts
     from fedsim.scenario.scenario import Scenario
 
 LOCK_WAIT_SECONDS = 1.0  # seconds to wait for a process that only checks the lock of a folder
@@ -61,7 +62,7 @@ class Journal:
         # Checkpoints that the scenario has not asked for are removed at the end. A sweep may have thousands of runs.
         self._drops_checkpoints = scenario.checkpoint is None
         self._folder_lock = _lock_folder(root)
-        self._facts_at_start: dict[str, Any] = {}
+        self._facts_at_start: RunFacts = {}
         self.is_in_table = again and not needs_folder and self._files.is_in_table
         if not self.is_in_table:
             self._write_first_files(scenario, again)
@@ -99,7 +100,7 @@ class Journal:
             values = []
         return max((value for value in values if value is not None), default=0.0)
 
-    def begin(self, facts: dict[str, Any], rows: int) -> None:
+    def begin(self, facts: RunFacts, rows: int) -> None:
         """Start recording: keep the first `rows` rows of the metrics, and write `facts` to `run.json`.
 
         The caller has set the status in `facts` to "running".
@@ -162,7 +163,7 @@ class Journal:
         assert self._recorder is not None
         return self._recorder
 
-    def note(self, facts: dict[str, Any]) -> None:
+    def note(self, facts: RunFacts) -> None:
         """Write the status of a run that is about to be ended because one of its processes is lost.
 
         A run that has already ended keeps its status: then, the other processes have exited normally.
@@ -171,7 +172,7 @@ class Journal:
             if not self._ended:
                 self._files.write_run(with_note_codes(facts))
 
-    def end(self, facts: dict[str, Any]) -> None:
+    def end(self, facts: RunFacts) -> None:
         """Close the metrics and write how the run ended."""
         with self._reporting_write_errors():
             try:
@@ -179,11 +180,11 @@ class Journal:
                     if self.is_in_table and not self._files.fits_into_row:
                         self._leave_table()
                     self._recorder.close()
-                    facts = {**facts, **metrics_hash(self._files.path)}
+                    facts = facts | metrics_hash(self._files.path)
             finally:
                 self._write_final_status(with_note_codes(facts))
 
-    def _write_final_status(self, facts: dict[str, Any]) -> None:
+    def _write_final_status(self, facts: RunFacts) -> None:
         """Write the last `run.json`, remove the default checkpoints of a finished run, and unlock the folder."""
         with self._status_lock:
             self._ended = True
@@ -206,7 +207,7 @@ class Journal:
             raise unwritable(self._files.path, error) from error
 
 
-def note_lost_writer(folder: Path, facts: Mapping[str, Any]) -> None:
+def note_lost_writer(folder: Path, facts: RunFacts) -> None:
     """Record the failure of a run in `run.json` from another rank, after rank 0, which normally writes it, has died.
 
     `facts` has the new status and its details. Nothing is written if the file is not accessible from here, or if the
@@ -216,7 +217,7 @@ def note_lost_writer(folder: Path, facts: Mapping[str, Any]) -> None:
         files = RunFolder(folder)
         before = files.read_run()
         if before["status"] == "running":
-            files.write_run({**before, **facts})
+            files.write_run(before | facts)
 
 
 def _create_folder(root: Path) -> RunFolder:

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     import pandas as pd
     import pyarrow as pa
 
+    from fedsim.results.facts import RunFacts, StudyFacts
+
 Labels = Mapping[str, str] | Sequence[str]
 
 # Any other method is published under the name of its class.
@@ -153,7 +155,7 @@ class _Run(Result):
     labels: Mapping[str, str] = field(compare=False)
 
     @cached_property
-    def facts(self) -> dict[str, Any]:
+    def facts(self) -> RunFacts:
         facts = self.original.facts | {"variant": _renamed(self.original.variant, self.labels)}
         if "of" in facts:
             facts["of"] = _renamed(facts["of"], self.labels)
@@ -195,7 +197,7 @@ class _Study(StudyResult):
         return tuning and _view(tuning, self.labels)
 
     @cached_property
-    def facts(self) -> dict[str, Any]:
+    def facts(self) -> StudyFacts:
         facts = deepcopy(self.original.facts)
         for choice in facts.get("select", {}).get("choices", ()):
             for tuning in (choice, *choice.get("per_seed", ())):

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from fedsim import __version__
 from fedsim.errors import few
+from fedsim.results.facts import RunFacts, has_started, version_of
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result
@@ -14,17 +15,7 @@ if TYPE_CHECKING:
 CHANGELOG = 'see "Changed results" in the changelog'
 
 
-def version_of(facts: Mapping[str, Any]) -> str:
-    """Return the version of fedsim that started a run; a resumed one keeps it."""
-    return str(facts.get("started_with") or facts.get("versions", {}).get("fedsim", "unknown"))
-
-
-def has_started(facts: Mapping[str, Any]) -> bool:
-    """Return whether a version of fedsim has computed a part of a run."""
-    return "versions" in facts
-
-
-def notes_on_continuation(facts: Mapping[str, Any]) -> list[str]:
+def notes_on_continuation(facts: RunFacts) -> list[str]:
     """Return a note if this version continues a run that another one has started."""
     if version_of(facts) == __version__:
         return []

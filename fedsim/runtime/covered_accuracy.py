@@ -7,7 +7,7 @@ up. That fails for a test file, which may repeat training records, and for a use
 from __future__ import annotations
 
 import hashlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from fedsim.api.problem import smooth_part
 from fedsim.components.registry import comes_with_fedsim
@@ -18,11 +18,12 @@ from fedsim.runtime.protection import uncovered_steps
 
 if TYPE_CHECKING:
     from fedsim.engine.runner import Runner
+    from fedsim.results.facts import RunFacts
     from fedsim.runtime.observing.metrics import Observer
     from fedsim.runtime.prepared import Prepared
 
 
-def covered_accuracy(p: Prepared, runner: Runner, observer: Observer) -> dict[str, Any]:
+def covered_accuracy(p: Prepared, runner: Runner, observer: Observer) -> RunFacts:
     """Return the entry of `run.json` for the final model, if the run can have one. All ranks call this."""
     problem = _classifier_with_split(p)
     if problem is None or uncovered_steps(p):

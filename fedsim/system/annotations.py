@@ -5,11 +5,10 @@ Annotations are evaluated when they are first read. `inspect` then raises a Name
 
 from __future__ import annotations
 
+import annotationlib
 import inspect
 from collections.abc import Callable
 from typing import Any
-
-import annotationlib
 
 
 def signature(function: Callable[..., Any], **options: Any) -> inspect.Signature:

@@ -466,9 +466,10 @@ def test_shipped_baselines_use_what_the_guide_documents():
     methods = ["extra", "lead", "local_steps", "admm", "momentum", "directed", "clipped_gossip"]
     shared = ["gradient_method", "variance_reduction", "steps"]  # written as methods are, of the same things
     root = Path(fedsim.__file__).parents[1]
-    page = "".join(
-        (root / "docs" / name).read_text() for name in ("reference/custom-algorithms.md", "guide/recipes.md")
-    )
+    page = (root / "docs/reference/custom-algorithms.md").read_text()
+    for recipe in root.glob("docs/recipes/*.py"):
+        _, explanation, code = recipe.read_text().split('"""', 2)
+        page += f"{explanation}```{code}```"
     documented = set(re.findall(r"\w+", " ".join(re.findall(r"```.*?```|`[^`]+`", page, re.DOTALL))))
     used = set()
     for name in methods + shared:

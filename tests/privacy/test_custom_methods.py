@@ -1,6 +1,5 @@
 """Custom private methods have the guarantees of the built-in ones."""
 
-import re
 from pathlib import Path
 
 import pytest
@@ -9,7 +8,7 @@ from support.cases import without_trials
 import fedsim
 from fedsim.tools.audit.audit import audit_run
 
-RECIPES = (Path(__file__).parents[2] / "docs" / "guide" / "recipes.md").read_text()
+RECIPE = (Path(__file__).parents[2] / "docs" / "recipes" / "noisy.py").read_text()
 MORE = """
 
 from fedsim import Mean
@@ -31,7 +30,7 @@ class OnGraph(Descent):
 @pytest.fixture
 def run(tmp_path):
     """Return a function that runs a class of the guide's recipe, or a built-in method."""
-    (tmp_path / "noisy.py").write_text(re.search(r"# file: noisy.py\n(.*?)```", RECIPES, re.S)[1] + MORE)
+    (tmp_path / "noisy.py").write_text(RECIPE + MORE)
 
     def result(algorithm, trust="central"):
         is_custom = isinstance(algorithm, str)

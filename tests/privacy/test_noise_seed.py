@@ -6,6 +6,7 @@ import torch
 
 import fedsim
 from fedsim.results.folder import RunFolder
+from fedsim.results.saved_scenarios import load_again
 from fedsim.runtime import noise_seed
 from fedsim.scenario.load import load_study
 
@@ -39,6 +40,14 @@ def test_the_same_file_gives_the_same_run_wherever_it_is(tmp_path):
     problems = on_file(tmp_path / "a.csv"), on_file(tmp_path / "other" / "b.csv")
     first, second = (fedsim.run(**PRIVATE, problem=one, folder=tmp_path / str(k)) for k, one in enumerate(problems))
     assert first.digest == second.digest
+
+
+def test_a_confirmation_of_the_data_keeps_the_noise_unless_the_run_is_stored(tmp_path):
+    """In 0.15.0, `data.allow` was a part of the seed."""
+    plain, allowing = on_file(tmp_path / "a.csv"), on_file(tmp_path / "a.csv", allow=["total_row"])
+    assert seed_of(plain) == seed_of(allowing)
+    stored = [load_again({"source": PRIVATE | {"problem": one}, "scenario_format": 1}) for one in (plain, allowing)]
+    assert len({noise_seed.sampling_seed(study.runs[0]) for study in stored}) == 2
 
 
 def test_other_data_or_settings_have_other_noise(tmp_path):

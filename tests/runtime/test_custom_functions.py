@@ -15,8 +15,8 @@ from support.launching import MPIRUN, command
 
 import fedsim
 
-PAGE = Path(fedsim.__file__).parent.parent / "docs/guide/custom-functions.md"
-RECIPES = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.M | re.S)
+PAGE = Path(fedsim.__file__).parent.parent / "docs/guide/custom-problems.md"
+RECIPES = re.findall(r"^```python\n(.*?)^```", PAGE.read_text().partition("\n## Custom functions")[2], re.M | re.S)
 RING = (np.eye(4) + np.roll(np.eye(4), 1, 0) + np.roll(np.eye(4), -1, 0)) / 3
 CENTRES = np.random.default_rng(0).normal(size=(6, 3))
 USUAL = {

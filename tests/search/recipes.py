@@ -11,12 +11,14 @@ from unittest import mock
 import fedsim
 import fedsim.testing
 
-PAGES = [Path(__file__).parents[2] / "docs" / "guide" / f"{name}.md" for name in ("recipes", "asynchronous-methods")]
+DOCS = Path(__file__).parents[2] / "docs"
+FILES = sorted({*DOCS.glob("recipes/*.py")} - {DOCS / "recipes/leaf_and_images.py"})  # That one has no method.
+PAGE = DOCS / "guide" / "asynchronous-methods.md"
 ROUNDS = 4
 
 
 def scenarios(folder):
-    """Run the pages in a folder, and yield the scenario of each call of `fedsim.run` while its files are importable."""
+    """Run the recipes in a folder, and yield each scenario of `fedsim.run` while its files are importable."""
     calls = []
     run = fedsim.run
 
@@ -26,15 +28,19 @@ def scenarios(folder):
 
     before = set(sys.modules)
     with contextlib.chdir(folder), mock.patch.object(sys, "path", [str(folder), *sys.path]):
-        for code in re.findall(r"^```python\n(.*?)^```", "".join(page.read_text() for page in PAGES), re.M | re.S):
+        for file in FILES:
+            Path(file.name).write_text(file.read_text())
+        blocks = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.M | re.S)
+        for code in [*(file.read_text() for file in FILES), *blocks]:
             if name := re.match(r"# file: (\S+)\n", code):
                 Path(name[1]).write_text(code)
             elif "fedsim.testing" not in code:
                 with mock.patch.object(fedsim, "run", recorded):
                     exec(code, {"__name__": "__main__"})
-        plain = calls[0] | {"topology": {"kind": "ring", "n": 6}}
+        usual = {name: calls[0][name] for name in ("topology", "problem", "schedule")}
+        plain = usual | {"topology": {"kind": "ring", "n": 6}}
         calls.append(plain | {"algorithm": {"kind": "sleepy.py:Sleepy", "eta": 0.05}})
-        private = calls[0] | {"privacy": {"epsilon": 2, "delta": 1e-5, "trust": "local"}}
+        private = usual | {"privacy": {"epsilon": 2, "delta": 1e-5, "trust": "local"}}
         calls += [private | {"algorithm": {"kind": f"noisy.py:{name}"}} for name in ("Descent", "LocalMedian")]
         yield from calls
     for name in {file.stem for file in folder.glob("*.py")} - before:

@@ -7,7 +7,7 @@ import pytest
 from support.formats import folders_with, unpack
 
 import fedsim
-from fedsim.results.versions import version_of
+from fedsim.results.facts import version_of
 from fedsim.runtime.play import play
 from fedsim.study.execution import driver
 

@@ -4,6 +4,7 @@ import networkx as nx
 import pytest
 
 from fedsim.errors import InputError
+from fedsim.results.saved_scenarios import with_rules_of
 from fedsim.runtime.build import prepare
 from fedsim.scenario.load import load_study
 from fedsim.topology.build import build
@@ -56,6 +57,6 @@ def test_a_run_of_an_earlier_version_keeps_its_tree():
     sections = {"problem": {"kind": "consensus"}, "algorithm": {"kind": "nids"}, "schedule": {"horizon": 1}}
     (new,) = load_study({"topology": topology, **sections}).runs
     shared = {}
-    old = new.with_rules_of({"topology": {}, "kept_rules": ["tree_from_guess"]})
+    old = with_rules_of(new, {"versions": {}, "kept_rules": ["tree_from_guess"]})
     trees = [prepare(run, shared).topology.graph for run in (old, new)]
     assert list(map(nx.diameter, trees)) == [27, 19]

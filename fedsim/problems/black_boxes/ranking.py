@@ -24,7 +24,7 @@ class RankingParameters(OwnParameters):
 
     The argument is float64 `[count, dim]`, in your units. The function may list all points, or only the best ones.
     It may also name `rng` and `round`. There is no loss, so record the coordinates `x.*`. `workers`, `noise` and
-    `failures` do not apply. Without `start`, the search begins at the lower bounds.
+    `failures` do not apply.
 
     Attributes:
         function: `file.py:name` for a file in the scenario's folder, or `package.module:name` for a module that is

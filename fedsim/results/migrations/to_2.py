@@ -16,7 +16,7 @@ from fedsim.results.migrations.tables_of_1 import table_defaults
 if TYPE_CHECKING:
     from fedsim.results.migrations import Facts, Files
 
-_RULES = ("slow_optimum", "literal_columns", "stretches_every_unit", "returns_last_point")
+_RULES = ("allow_in_seed", "slow_optimum", "literal_columns", "stretches_every_unit", "returns_last_point")
 
 
 def run(facts: Facts, files: Files) -> Facts:
@@ -62,6 +62,9 @@ def with_defaults(sections: dict[str, Any], base: Path) -> dict[str, Any]:
     is_live = isinstance(schedule, Mapping) and schedule.get("kind") == "live"
     if isinstance(record, Mapping) and record.get("every") is None and not is_live:
         sections["record"] = {**record, "every": 1.0}
+    problem = sections.get("problem")
+    if isinstance(problem, Mapping) and problem.get("kind") == "ranking" and problem.get("start") is None:
+        sections["start"] = sections.get("start") or {"kind": "zeros"}
     if "algorithm" in sections:
         sections["algorithm"] = _with_theorem4(sections, base)
         sections["algorithm"] = _with_paper_values(sections["algorithm"], base)

@@ -11,8 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.results.facts import has_started
 from fedsim.results.inputs import OF_OBJECTS, Inputs, differing, have_probes, is_acceptable, is_probed, kind_of, of_kind
-from fedsim.results.versions import has_started
 from fedsim.runtime.build import prepare
 from fedsim.runtime.inputs import built_inputs, without_chance
 from fedsim.runtime.run_json import topology_facts

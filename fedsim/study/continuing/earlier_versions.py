@@ -16,9 +16,9 @@ from pathlib import Path
 
 from fedsim import __version__
 from fedsim.errors import InputError, shell_word
+from fedsim.results.facts import has_started, version_of
 from fedsim.results.result import STUDY, TUNING, StudyResult
 from fedsim.results.trials import TABLE
-from fedsim.results.versions import has_started, version_of
 from fedsim.study.plan import say
 
 PREFIX = "earlier-"

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim import __version__
 from fedsim.errors import Diverged, InputError, shell_word
 from fedsim.files import patiently
+from fedsim.results.facts import version_of
 from fedsim.results.folder import (
     CHECKPOINT,
     CLIENTS,
@@ -36,8 +37,7 @@ from fedsim.results.folder import (
 from fedsim.results.migrations import displaced_runs
 from fedsim.results.models import MEAN_FILE, NODES_FILE, POINTS_FILE, allow_rebuilding, move_cached_module
 from fedsim.results.result import Result, horizon_of, unfinished_extension
-from fedsim.results.saved_scenarios import changed_scenario
-from fedsim.results.versions import version_of
+from fedsim.results.saved_scenarios import changed_scenario, with_rules_of
 from fedsim.runtime.build import prepare
 from fedsim.runtime.parameters import CLASS, parameters_of
 from fedsim.scenario.fingerprint import fingerprint
@@ -73,7 +73,7 @@ def longer_scenario(
     if others := [key for key in overrides if key != HORIZON]:
         raise InputError(f"{others[0]}: a resumed run can only change {HORIZON}. Start a new run with this value")
     new = replace(changed_scenario(run, {**objects, **overrides}), in_given=old.in_given, named=old.named)
-    continued = replace(new.with_rules_of(run.facts), sources=old.sources, accepted_changes=old.accepted_changes)
+    continued = replace(with_rules_of(new, run.facts), sources=old.sources, accepted_changes=old.accepted_changes)
     if "spacing" not in old.record and "horizon" not in old.schedule:
         raise InputError(f"{run.folder}: a run without a horizon cannot be extended. {NEW_RUN_ADVICE}")
     if "spacing" in old.record:

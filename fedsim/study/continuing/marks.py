@@ -18,11 +18,11 @@ import numpy as np
 
 from fedsim import __version__
 from fedsim.privacy.ledger import FILE as LEDGER
+from fedsim.results.facts import has_started, version_of
 from fedsim.results.folder import MARKS, RUN, RunFolder, from_json, to_json, write_whole
 from fedsim.results.inputs import Inputs, differing, has_other_start, kind_of
 from fedsim.results.ownership import saved_scenario
 from fedsim.results.result import STUDY, Result, load
-from fedsim.results.versions import has_started, version_of
 from fedsim.scenario.custom_code import with_stored_names, without_hashes
 from fedsim.scenario.provided_objects import WEIGHTS
 from fedsim.study.execution.pending import present_inputs

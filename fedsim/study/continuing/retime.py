@@ -6,7 +6,7 @@ import shutil
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -17,6 +17,7 @@ from fedsim.errors import code_of
 from fedsim.files import whole
 from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import only_checking
+from fedsim.results.facts import RunFacts
 from fedsim.results.folder import CHECKPOINT, MARKS, PAGE, RUN, SCENARIO, RunFolder
 from fedsim.results.inputs import differing, kind_of, of_kind
 from fedsim.results.note_codes import coded_notes, with_note_codes
@@ -201,14 +202,14 @@ def retime(source: Result, scenario: Scenario, folder: Path) -> Result:
         files.write_scenario(text)
 
     facts = _facts_on_new_cluster(source, scenario, has_used_server)
-    files.write_run({**facts, "retimed_from": str(source.folder), **metrics_hash(folder)})
+    files.write_run(facts | {"retimed_from": str(source.folder)} | metrics_hash(folder))
     return Result(folder)
 
 
-def _facts_on_new_cluster(source: Result, scenario: Scenario, has_used_server: bool) -> dict[str, Any]:
+def _facts_on_new_cluster(source: Result, scenario: Scenario, has_used_server: bool) -> RunFacts:
     """Return the facts of a finished run, in which its names, hashes and cluster are replaced by the scenario's."""
     of_problem = {part: value for part, value in source.facts["inputs"].items() if kind_of(part) != "file"}
-    facts: dict[str, Any] = {**source.facts, **scenario.identity(), "inputs": of_problem | scenario.inputs()}
+    facts = source.facts | cast(RunFacts, scenario.identity()) | {"inputs": of_problem | scenario.inputs()}
     topology, platform = _topology_and_platform(source, scenario)
     notes = [note for note in coded_notes(facts) if code_of(note) != "cluster"]
     notes += cluster_notes(topology, platform)
@@ -216,7 +217,7 @@ def _facts_on_new_cluster(source: Result, scenario: Scenario, has_used_server: b
         notes += unused_server_notes(scenario)
     facts["notes"] = notes
     facts.pop("gradient_seconds", None)  # This duration belongs to the old cluster.
-    return with_note_codes(facts | platform.facts())
+    return with_note_codes(facts | cast(RunFacts, platform.facts()))
 
 
 def replayed_rounds(run: Result, scenario: Scenario, watch: Watch | None = None) -> Iterator[NodeClocks]:

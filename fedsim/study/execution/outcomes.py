@@ -11,9 +11,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from fedsim.errors import FedsimError, InputError, Unavailable, Unsuccessful, own_line
+from fedsim.results.facts import RunFacts, has_started
 from fedsim.results.folder import RunFolder
 from fedsim.results.result import STUDY, TUNING, StudyResult
-from fedsim.results.versions import has_started
 from fedsim.scenario.validate import TOO_LARGE_PHRASES
 
 MACHINE_ERRORS = (OSError, MemoryError, ImportError, Unavailable)
@@ -76,7 +76,7 @@ def _is_in_sweep(folder: Path) -> bool:
     )
 
 
-def facts_of_exception(error: Exception) -> dict[str, str]:
+def facts_of_exception(error: Exception) -> RunFacts:
     """Return the entries of `run.json` on an exception. Messages may quote values, so class and place identify it."""
     name, place = type(error).__name__, own_line(error)
     text = str(error) if isinstance(error, FedsimError) else f"{name}: {error} ({place})"

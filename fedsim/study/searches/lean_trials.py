@@ -27,7 +27,7 @@ OVERHEAD_SECONDS = 0.05  # for the preparation and the files of a run
 
 def repeat_ties(
     runs: list[Scenario], folder: Path, choose: Callable[[Sequence[Scenario]], Choice | None]
-) -> Generator[dict[Scenario, Scenario], None, None]:
+) -> Generator[dict[Scenario, Scenario]]:
     """Replace the `runs` of tied cells by runs with the curve of the compared metric, whose speed may break the tie.
 
     Yield the new runs by the old ones, for the caller to simulate. A curve may reveal a divergence, and so lead to

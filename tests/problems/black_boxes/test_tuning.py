@@ -20,6 +20,7 @@ from fedsim.errors import InputError, RunError
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.build import build
 from fedsim.results.query_log import read_queries
+from fedsim.results.saved_scenarios import load_again
 from fedsim.scenario.load import load_study
 from fedsim.surrogate.history import History
 from fedsim.system.processes import environment_without_job
@@ -278,14 +279,23 @@ def test_small_probes_find_the_best_whole_numbers(algorithm):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "sections", "expected"),
-    [([3, 1e-3], {}, [3, 1e-3]), (None, {}, [1, 1e-6]), ([3, 1e-3], {"start": {"kind": "zeros"}}, [1, 1e-6])],
+    [([3, 1e-3], {}, [3, 1e-3]), ([3, 1e-3], {"start": {"kind": "zeros"}}, [1, 1e-6])],
 )
 def test_a_ranking_begins_at_its_given_start(start, sections, expected):
-    """Without one, or with the `start: {kind: zeros}` of a released folder, it begins at the lower bounds."""
+    """With the `start: {kind: zeros}` of a released folder, it begins at the lower bounds."""
     problem = NAMED | {"kind": "ranking", "function": "mine.py:order", "start": start}
     method = {"kind": "zo_rank_sgd", "eta": 0.1, "mu": 0.05, "m": 4, "k": 2}
     run = fedsim.run(scenario(problem, method, rounds=1, record={"metrics": ["x.*"]}, **sections))
     assert run.metrics[["x.depth", "x.alpha"]].iloc[0].tolist() == pytest.approx(expected, rel=1e-12)
+
+
+@pytest.mark.parametrize(("kept", "expected"), [(None, "problem"), (1, "zeros")])
+def test_a_ranking_has_the_start_of_other_black_boxes_unless_it_is_stored(kept, expected):
+    """The scenario of a sweep of 0.15.0 has no section `start`."""
+    method = {"kind": "zo_rank_sgd", "eta": 0.1, "mu": 0.05, "m": 4, "k": 2}
+    source = scenario(NAMED | {"kind": "ranking", "function": "mine.py:order"}, method, rounds=1)
+    study = load_again({"source": source} | ({"scenario_format": kept} if kept else {}))
+    assert study.runs[0].start["kind"] == expected
 
 
 @pytest.mark.parametrize("kind", ["gaussian", "sphere", "coordinate"])
