@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from itertools import accumulate
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import numpy as np
 import torch
@@ -363,10 +363,7 @@ class Muon(_Rule):
         return [gap for gap in gaps if gap.start < gap.stop]
 
 
-AnyOptimiser = TypeVar("AnyOptimiser", bound=SGD | Adam | Muon)
-
-
-def fitted(optimiser: AnyOptimiser, problem: Problem) -> AnyOptimiser:
+def fitted[AnyOptimiser: SGD | Adam | Muon](optimiser: AnyOptimiser, problem: Problem) -> AnyOptimiser:
     """Return a copy of the optimiser that knows where the special tensors of the problem's model are.
 
     These are tensors that may get no gradient, the matrices that Muon trains, and biases that do not decay.
@@ -404,13 +401,13 @@ def fitted(optimiser: AnyOptimiser, problem: Problem) -> AnyOptimiser:
     return with_fields(optimiser, **facts) if facts else optimiser
 
 
-def refitted(optimiser: AnyOptimiser, before: SGD | Adam | Muon) -> AnyOptimiser:
+def refitted[AnyOptimiser: SGD | Adam | Muon](optimiser: AnyOptimiser, before: SGD | Adam | Muon) -> AnyOptimiser:
     """Return a copy of the optimiser with the facts that `fitted` has stored in `before`, which has the same kind."""
     values = field_values(before)
     return with_fields(optimiser, **{fact.name: values[fact.name] for fact in fields(before) if not fact.init})
 
 
-def with_step(optimiser: AnyOptimiser) -> AnyOptimiser:
+def with_step[AnyOptimiser: SGD | Adam | Muon](optimiser: AnyOptimiser) -> AnyOptimiser:
     """Return the optimiser with a step size. The default of adam, adamw and muon is 0.01, and sgd has none."""
     if optimiser.step is not None:
         return optimiser
@@ -419,7 +416,7 @@ def with_step(optimiser: AnyOptimiser) -> AnyOptimiser:
     return replace(optimiser, step=0.01)
 
 
-def _refuse_own_step(optimiser: AnyOptimiser) -> AnyOptimiser:
+def _refuse_own_step[AnyOptimiser: SGD | Adam | Muon](optimiser: AnyOptimiser) -> AnyOptimiser:
     if optimiser.step is not None:
         raise ValueError("step is set, but the step size of this method is eta. Remove step")
     return optimiser

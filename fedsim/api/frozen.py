@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import copy
 from dataclasses import MISSING, fields
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def with_fields(value: T, /, **changes: Any) -> T:
+def with_fields[T](value: T, /, **changes: Any) -> T:
     """Return a copy with changed fields, also those that the constructor does not accept (`init=False`).
 
     `dataclasses.replace` would call the constructor, which checks and converts all other fields again.

@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeAliasType
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import AfterValidator, Discriminator, Field, Tag
 
@@ -159,17 +159,14 @@ def _form(given: Any) -> str:
 if TYPE_CHECKING:
     StepSize = float
 else:
-    StepSize = TypeAliasType(
-        "StepSize",
-        Annotated[
-            Annotated[Positive, Tag("number")]
-            | Annotated[list[NonNegativeFloat], Field(min_length=1), AfterValidator(Listed), Tag("list")]
-            | Annotated[
-                Annotated[Constant | Cosine | Polynomial | Step | Inverse, Field(discriminator="kind")], Tag("schedule")
-            ],
-            Discriminator(_form),
+    type StepSize = Annotated[
+        Annotated[Positive, Tag("number")]
+        | Annotated[list[NonNegativeFloat], Field(min_length=1), AfterValidator(Listed), Tag("list")]
+        | Annotated[
+            Annotated[Constant | Cosine | Polynomial | Step | Inverse, Field(discriminator="kind")], Tag("schedule")
         ],
-    )
+        Discriminator(_form),
+    ]
     """Number, list with a value per round, or `{kind: constant | cosine | polynomial | step | inverse, from: ...}`."""
 
 

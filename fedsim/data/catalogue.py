@@ -196,7 +196,7 @@ def _sha256(file: str, content: bytes) -> str:
     """
     try:
         return hashlib.sha256(gzip.decompress(content) if file.endswith(".gz") else content).hexdigest()
-    except (OSError, EOFError, zlib.error):
+    except OSError, EOFError, zlib.error:
         return "not a gzip file"
 
 

@@ -167,7 +167,7 @@ def _joined_labels(given: Any) -> torch.Tensor | NDArray[Any]:
         if isinstance(given, list | tuple) and given and isinstance(given[0], torch.Tensor):
             return torch.stack([torch.as_tensor(label) for label in given])
         return np.asarray(given)
-    except (ValueError, RuntimeError):
+    except ValueError, RuntimeError:
         raise InputError("data: the labels have different lengths. Use step and collate") from None
 
 

@@ -113,7 +113,7 @@ def placement_for(n: int) -> Placement:
     return _CURRENT_PLACEMENT.get() or Placement(lambda _: ([*map(str, range(n))], np.arange(n)))
 
 
-def _alone(value: T) -> list[T]:
+def _alone[T](value: T) -> list[T]:
     return [value]
 
 
@@ -280,7 +280,7 @@ class Holding:
         return [*map(of_worst_node, by_kind.values())]
 
 
-def of_ranks(holding: Holding | None, value: T) -> list[T]:
+def of_ranks[T](holding: Holding | None, value: T) -> list[T]:
     """Return a value of every process that has a part of the records. Whole data have no holding, and one such part."""
     return holding.gather(value) if holding else [value]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -15,7 +15,6 @@ from fedsim.data.record_keys import Accepted
 from fedsim.errors import InputError, few
 
 NO_LABEL = -1  # the value of a ClassLabel in a record without a label
-Key = TypeVar("Key")
 
 
 class LabelColumn(NamedTuple):
@@ -83,7 +82,9 @@ def class_names(parts: Collection[Any], label: Label) -> tuple[str, ...]:
     return ()
 
 
-def harmonise_labels(parts: Mapping[Key, Any], label: Label, ignored: int) -> tuple[dict[Key, Any], tuple[str, ...]]:
+def harmonise_labels[Key](
+    parts: Mapping[Key, Any], label: Label, ignored: int
+) -> tuple[dict[Key, Any], tuple[str, ...]]:
     """Give Hugging Face Datasets a common numbering of categories, and remove their unlabelled records.
 
     A test or validation split in which no record has a label is always removed. Other kinds of data stay unchanged.
@@ -113,7 +114,7 @@ def harmonise_labels(parts: Mapping[Key, Any], label: Label, ignored: int) -> tu
     return labelled, (*notes, *removal_notes)
 
 
-def _renumbered(parts: Mapping[Key, Any], column: str) -> tuple[dict[Key, Any], list[str]]:
+def _renumbered[Key](parts: Mapping[Key, Any], column: str) -> tuple[dict[Key, Any], list[str]]:
     """Give the categories of a column one numbering. Return the changed data sets, and the names by number."""
     names_by_part = {
         key: classes.names for key, part in parts.items() if (classes := _label_column_and_names(part, column))
@@ -146,7 +147,7 @@ def _with_labels(data: Any, column: str, labels: NDArray[np.int64], names: list[
     return formatted_like(in_original_column_order, data)
 
 
-def _without_unlabelled_records(
+def _without_unlabelled_records[Key](
     parts: Mapping[Key, Any], label: Label, ignored: int
 ) -> tuple[dict[Key, Any], list[str]]:
     """Remove the records that have no label. Return the remaining data sets, and notes on the removals."""

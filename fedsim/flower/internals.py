@@ -33,7 +33,7 @@ def _import_first(*places: str) -> Any:
         module, _, name = place.partition(":")
         try:
             return getattr(importlib.import_module(module), name)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             continue
     raise InputError(f"problem.kind: flwr {VERSION} has none of {', '.join(places)}. Install another version")
 

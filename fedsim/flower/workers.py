@@ -213,7 +213,7 @@ def _read_questions(source: IO[bytes], questions: SimpleQueue[Any]) -> None:
     while True:
         try:
             questions.put(pickle.load(source))
-        except (EOFError, pickle.UnpicklingError):
+        except EOFError, pickle.UnpicklingError:
             os._exit(0)
 
 

@@ -24,7 +24,7 @@ def first_sheet(data: bytes, where: str, **options: Any) -> Any:
             is_excel = book.engine == "openpyxl"
             frame: Any = pd.read_excel(book, 0, header=None, keep_default_na=False, **options)
         uncomputed_cell = _first_uncomputed_cell(data) if is_excel else None
-    except (ImportError, MemoryError):
+    except ImportError, MemoryError:
         raise
     # Every library for spreadsheets has its own errors for damaged files.
     except Exception as error:

@@ -265,7 +265,7 @@ class Watch:
         """Read one heartbeat and act on it. Return False if the peer has left."""
         try:
             heartbeat = _receive_heartbeat(peer.connection)
-        except (OSError, struct.error):
+        except OSError, struct.error:
             if not self._is_finished:
                 # Give the launcher time to end the job itself.
                 time.sleep(self._heartbeat_seconds / 4)

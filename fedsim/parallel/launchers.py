@@ -83,7 +83,7 @@ def probe(start: tuple[str, ...]) -> int | None:
     """
     try:
         done = finished([*start, "-n", "2", sys.executable, "-c", PROBE], timeout=60)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     # Launchers may mix the output of two processes within a line.
     match = re.search(r"processes (\d+)", done.stdout)
@@ -122,7 +122,7 @@ def flags(path: str) -> list[str]:
     """Return the flags that Open MPI needs to start more processes than cores, and to run as root."""
     try:
         text = subprocess.run([path, "--version"], capture_output=True, text=True, timeout=20).stdout
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return []
     if "Open MPI" not in text and "OpenRTE" not in text:
         return []

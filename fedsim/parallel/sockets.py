@@ -171,7 +171,7 @@ def _cards_of_default_routes() -> list[str]:
     """Return the network cards that lead to other networks, in the order in which Linux prefers them."""
     try:
         header, *lines = map(str.split, ROUTES.read_text(encoding="utf-8").splitlines())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     routes = [dict(zip(header, line, strict=False)) for line in lines]
     default_routes = [route for route in routes if route.get("Mask") == "00000000"]

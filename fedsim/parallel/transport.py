@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Callable, Collection
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 Bytes = NDArray[np.uint8]
 
 Tensors = dict[int, "torch.Tensor"]
-Rows = TypeVar("Rows", Bytes, "torch.Tensor")
 
 # Messages only match within their channel. Ranks that disagree then wait, instead of misreading a message.
 CHANNELS = PLAIN, COLLECTIVE = 0, 1
@@ -218,7 +217,7 @@ def as_bytes(array: NDArray) -> Bytes:
     return np.ascontiguousarray(array).reshape(-1).view(np.uint8)
 
 
-def parts_of_others(
+def parts_of_others[Rows: (Bytes, "torch.Tensor")](
     sends: Rows, lengths: list[int], arrived: Rows, expected: list[int], rank: int
 ) -> tuple[dict[int, Rows], dict[int, Rows]]:
     """Split the buffers of an all-to-all by rank, and leave out empty parts. The part of `rank` itself is copied."""

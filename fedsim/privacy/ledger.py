@@ -468,7 +468,7 @@ def _parsed_line(line: str, line_number: int) -> Entry | Accuracy:
         entry = Entry(**fields)
         if entry.round >= 0 and 0 < entry.z < math.inf and 0 < entry.rate <= 1:
             return entry
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         pass
     raise RunError(f"{FILE}, line {line_number}: {line[:80]!r} is not a release. The file was damaged or edited")
 

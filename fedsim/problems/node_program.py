@@ -225,7 +225,7 @@ def _digest_of(part: Any, known: dict[int, bytes]) -> bytes:
     if id(part) not in known:
         data = [part.value] if isinstance(part, Leaf) else part.get_data() or []
         data = data[:-1] if isinstance(part, Constraint) else data  # The last entry is its running number.
-        known[id(part)] = _digest_of([type(part).__name__, data, part.args], known)
+        known[id(part)] = _digest_of([type(part).__name__, data, part.args], known)  # pyright: ignore
     return known[id(part)]
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -131,7 +132,9 @@ def privacy(result: Result | StudyResult) -> tuple[list[str], list[Table]]:
     lines = _total_privacy_lines(result.facts.get("privacy") or {})
     if simulated := [name for name, run in private_runs.items() if not run.facts.get("protects")]:
         lines.append(f"{few(simulated)}: {SIMULATION}.")
-    sizes_of_coalitions = {run.facts["privacy"].get("colluding") for run in private_runs.values()} - {None}
+    sizes_of_coalitions = {
+        run.facts["privacy"]["colluding"] for run in private_runs.values() if "colluding" in run.facts["privacy"]
+    }
     for colluding in sorted(sizes_of_coalitions):
         lines.append(f"With colluding: {colluding}, pairwise noise {pairwise_protection(colluding)}.")
     unprotected = [name for name in first_run_by_variant(result) if name not in private_runs]
@@ -155,7 +158,7 @@ def _lines_on_values_without_noise(run_by_variant: dict[str, Result]) -> list[st
     ]
 
 
-def _total_privacy_lines(total: dict[str, Any]) -> list[str]:
+def _total_privacy_lines(total: Mapping[str, Any]) -> list[str]:
     """Return a line on the total privacy loss of a study, whose runs use the same data.
 
     `total` is the entry "privacy" in the facts of the result.

@@ -93,7 +93,7 @@ class Watch:
         with self._lock:
             try:
                 self._update()
-            except (FedsimError, OSError):
+            except FedsimError, OSError:
                 # A run may have replaced a file while it was read. The next call sees the new one.
                 self._run_cache.clear()
                 if not self._page_data:

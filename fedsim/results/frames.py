@@ -92,7 +92,7 @@ def read_frames(folder: Path) -> Frames | None:
     try:
         with (folder / FRAMES).open("rb") as file, np.load(file, allow_pickle=False) as saved:
             return Frames(**{**saved, "metric": str(saved["metric"])})
-    except (OSError, ValueError, KeyError, TypeError, EOFError, zipfile.BadZipFile, zlib.error):
+    except OSError, ValueError, KeyError, TypeError, EOFError, zipfile.BadZipFile, zlib.error:
         return None
 
 

@@ -59,7 +59,7 @@ def _has_ledger(folder: Path) -> bool:
 def _facts_in(folder: Path) -> Any:
     try:
         return RunFolder(folder).read_run()
-    except (InputError, OSError):
+    except InputError, OSError:
         return {}
 
 

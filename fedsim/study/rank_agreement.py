@@ -7,7 +7,7 @@ import platform
 import reprlib
 from collections.abc import Callable, Iterator, Sequence
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -22,14 +22,13 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 PACKAGES = ("numpy", "torch", "numba")
-T = TypeVar("T")
 _LIKELY_CAUSE = (
     "Each process runs the script itself. Give random generators a seed, and sort sets of nodes or edges, whose order"
     " differs between processes"
 )
 
 
-def on_root(compute: Callable[[], T]) -> T:
+def on_root[T](compute: Callable[[], T]) -> T:
     """Call `compute` on rank 0 only, and return its result, which must be plain data, on every rank.
 
     All ranks must call this. It is for work on folders, which may be on a disk that only rank 0 can see.

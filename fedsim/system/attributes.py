@@ -132,7 +132,7 @@ class Attributes:
             for key, value in state.items():
                 try:
                     copies[key] = deepcopy(value, memo)
-                except (TypeError, RuntimeError):
+                except TypeError, RuntimeError:
                     continue  # Files and iterators cannot be copied, so both states share them.
         return copies
 

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache, lru_cache, wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 from fedsim.system.authors import is_of_fedsim
 
 RECENT_CUSTOM = 16
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 
-def cache_by_class(function: Function) -> Function:
+def cache_by_class[Function: Callable[..., Any]](function: Function) -> Function:
     """Cache a function whose first argument is a class, while that exists. Its result must not refer to the class."""
     results_by_class: WeakKeyDictionary[type, dict[Any, Any]] = WeakKeyDictionary()
 
@@ -30,7 +29,7 @@ def cache_by_class(function: Function) -> Function:
     return cast(Function, cached)
 
 
-def cache_recent_custom(function: Function) -> Function:
+def cache_recent_custom[Function: Callable[..., Any]](function: Function) -> Function:
     """Cache a function whose result refers to its first argument. Of classes that are not fedsim's, few stay cached."""
     of_built_in = cache(function)
     of_custom = lru_cache(RECENT_CUSTOM)(function)

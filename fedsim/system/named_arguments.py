@@ -54,7 +54,7 @@ def _further_parameters(function: Callable[..., Any], n_positional: int) -> list
         # A decorator or a torch module passes its keywords on.
         if any(parameter.kind is Parameter.VAR_KEYWORD for parameter in parameters):
             parameters = signature(getattr(function, "forward", function)).parameters.values()
-    except (TypeError, ValueError):  # Compiled functions may have no signature.
+    except TypeError, ValueError:  # Compiled functions may have no signature.
         return []
     remaining = [p for place, p in enumerate(parameters) if place >= n_positional or p.kind not in _POSITIONAL]
     return [p for p in remaining if p.kind not in _VARIADIC]

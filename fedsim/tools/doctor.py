@@ -128,7 +128,7 @@ def _output_of(command_line: list[str]) -> str | None:
     """Return the output of a command, or None if it fails or takes more than a minute."""
     try:
         process = finished(command_line, SECONDS)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     return process.stdout.strip() if process.returncode == 0 else None
 

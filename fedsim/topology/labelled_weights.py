@@ -92,7 +92,7 @@ def numbers_of_frame(frame: Any) -> NDArray[np.float64]:
     """Return the weights in a frame. A missing one means that there is no edge, as an empty cell of a file does."""
     try:
         return np.where(frame.isna(), 0.0, frame.to_numpy(np.float64, na_value=np.nan))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InputError("mixing: the frame has cells that are no numbers. Make the nodes' names its index") from None
 
 

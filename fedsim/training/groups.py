@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 
@@ -24,7 +24,6 @@ from fedsim.errors import InputError
 from fedsim.training.model import START_AGAIN, Gradient, LoopModel
 from fedsim.training.updates import GroupedUpdate
 
-T = TypeVar("T")
 # A group may only have these options of torch's optimisers if they are among its `defaults`.
 OPTIONS_OF_TORCH = (
     "momentum",
@@ -226,7 +225,7 @@ class Groups:
         return [fields_by_group[group] for group in self._group_of_tensor]
 
 
-def _with_members(component: T, members: dict[str, Callable[..., Any] | property]) -> T:
+def _with_members[T](component: T, members: dict[str, Callable[..., Any] | property]) -> T:
     """Return a copy of a frozen dataclass, in a subclass that has further methods and properties."""
     cls: Any = type(component)
     # The subclass keeps the names of its class, so that messages stay the same.

@@ -238,7 +238,7 @@ def can_be_extended(scenario, result, folder):
     try:
         with contextlib.redirect_stderr(io.StringIO()):
             extended = fedsim.resume(run(shorter, folder).folder, overrides={"schedule.horizon": HORIZON})
-    except (fedsim.InputError, fedsim.Diverged):
+    except fedsim.InputError, fedsim.Diverged:
         return
     SEEN["extended"] += 1
     assert_same((result.digest, table(result)), extended, "extended")

@@ -235,7 +235,7 @@ def _of_json(path: Path, where: str, lines: bool) -> Columns:
                 file.seek(0)
                 return arrow_columns(pyarrow.json.read_json(file))
             return frame_columns(_frame_of_json(parsed_json(file.read(), where)))
-        except (InputError, MemoryError):
+        except InputError, MemoryError:
             raise
         except (pyarrow.ArrowException, ValueError, TypeError, AttributeError) as error:
             raise InputError(f"{where} is no table of JSON records, such as [{{...}}, {{...}}]: {error}") from None

@@ -51,7 +51,7 @@ def numeric_series(result: Result | StudyResult) -> dict[str, Series]:
 
 def _titles_of_other_keys(runs: Sequence[Result], keys: Sequence[str], key: str) -> list[str]:
     """Return the title of each run's panel, without the part for one of the reported keys."""
-    recorded = [run.facts.get("reported_as", {}).get("titles") for run in runs]
+    recorded = [run.facts.get("reported_as", {}).get("titles", {}) for run in runs]
     if all(recorded):
         return [", ".join(title for name, title in titles.items() if name != key) for titles in recorded]
     # Runs have no titles if only one key has several values.

@@ -90,5 +90,5 @@ def _characters(file: str) -> frozenset[str]:
 
     try:
         return frozenset(map(chr, font_manager.get_font(file).get_charmap()))
-    except (RuntimeError, OSError):  # a damaged file, or a format that FreeType does not read
+    except RuntimeError, OSError:  # a damaged file, or a format that FreeType does not read
         return frozenset()

@@ -92,6 +92,6 @@ class ModelMetric:
             raise RunError(f"{self._where}: {type(error).__name__}: {error} ({own_line(error)})") from error
         try:
             return float(value.item() if hasattr(value, "item") else value)
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             got = f"the shape {list(value.shape)}" if hasattr(value, "shape") else type(value).__name__
             raise RunError(f"{self._where}: got {got}. Return one number, or nan if it is undefined") from None

@@ -53,7 +53,7 @@ def keep_earlier_study(root: Path, reused: Container[str]) -> bool:
     study = StudyResult(root)
     try:
         version = other_version(study, reused)
-    except (InputError, FileNotFoundError):  # There is no readable study.
+    except InputError, FileNotFoundError:  # There is no readable study.
         return False
     if version is None:
         return False

@@ -210,7 +210,7 @@ def _is_complete_study(results: Result | StudyResult) -> bool:
             return all(run.ending.has_ended for run in results.runs)
         if not all(run.ending.is_final for run in results.cells):
             return False
-    except (InputError, FileNotFoundError):  # The user has removed a run.
+    except InputError, FileNotFoundError:  # The user has removed a run.
         return False
     # A command may have been killed before it wrote the totals.
     lacks_digest = results.status == "finished" and "digest" not in facts

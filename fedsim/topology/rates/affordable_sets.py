@@ -158,7 +158,7 @@ def _checked_caps(topology: Topology, count: int, given: float | Vector | None) 
     """Return `count` positive caps from one number or a list. By default, they are 1."""
     try:
         caps = np.asarray(1.0 if given is None else given, dtype=float)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InputError(f"rates of {topology.name!r}: caps must be numbers, got {given!r}") from None
     if caps.ndim > 1 or (caps.ndim == 1 and len(caps) != count):
         raise InputError(f"rates of {topology.name!r}: caps must be one number or {count}, got shape {caps.shape}")

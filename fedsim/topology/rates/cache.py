@@ -29,9 +29,9 @@ def load(kind_of_result: str, inputs: tuple[Any, ...]) -> dict[str, np.ndarray] 
         stored_hash = str(arrays.pop("sha256"))
         if stored_hash == _hash(arrays):
             return arrays
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
-    except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile, zlib.error):
+    except OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile, zlib.error:
         pass
     # Either reading has failed, or the hash differs.
     print(f"fedsim: {path} is damaged, or cannot be read: solving again", file=sys.stderr)

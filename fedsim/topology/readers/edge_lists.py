@@ -292,7 +292,7 @@ def _dictionary(where: str, cells: Sequence[str]) -> dict[str, Any]:
     """Return the attributes in a row such as `a b {'weight': 2}`."""
     try:
         attributes = ast.literal_eval(cells[2]) if len(cells) > 2 else {}
-    except (ValueError, SyntaxError, RecursionError, MemoryError):
+    except ValueError, SyntaxError, RecursionError, MemoryError:
         attributes = None
     if not isinstance(attributes, dict):
         raise InputError(f"{where}: cannot read the attributes {cells[2]!r}")

@@ -253,7 +253,7 @@ def _layout(path: Path, content: dict[str, Any], n: int) -> np.ndarray | None:
     complaint = f"{path}: positions must be {n} pairs of numbers"
     try:
         layout = np.asarray(content["positions"], dtype=float)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InputError(complaint) from None
     if layout.shape != (n, 2):
         raise InputError(complaint)

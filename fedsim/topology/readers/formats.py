@@ -161,7 +161,7 @@ def _layout(nodes: list[dict[str, Any]]) -> np.ndarray | None:
         pairs = [data.get("pos") or (data.get(x_key), data.get(y_key)) for data in nodes]
         try:
             positions = np.array(pairs, dtype=np.float64)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             continue
         if positions.shape == (len(nodes), 2) and np.isfinite(positions).all():
             return positions

@@ -7,7 +7,7 @@ import re
 from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -22,7 +22,6 @@ from fedsim.topology.search_path import find
 from fedsim.topology.sections import NetworkFiles
 from fedsim.topology.topology import as_number, largest_part
 
-T = TypeVar("T")
 Pair = tuple[str, str]  # sender and receiver
 EARTH_RADIUS = 6371.0  # km
 NOT_MEASURED = (*matrices.NO_LINK, *(error.lower() for error in ERRORS))
@@ -237,7 +236,7 @@ def _great_circle_km(a: np.ndarray, b: np.ndarray) -> float:
     return float(2 * EARTH_RADIUS * np.arcsin(np.sqrt(min(haversine, 1.0))))
 
 
-def _read_file(reader: Callable[[Path], T], name: str, base: Path, key: str) -> T:
+def _read_file[T](reader: Callable[[Path], T], name: str, base: Path, key: str) -> T:
     """Find and read the file that the setting `key` names. Errors start with this key, and not with `topology`."""
     try:
         path = find(name, base)
