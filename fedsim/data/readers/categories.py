@@ -15,9 +15,11 @@ from fedsim.data.readers.csv_layout import DATE
 from fedsim.data.secret import are_secret
 from fedsim.errors import InputError
 from fedsim.formats.text import two_spellings
+from fedsim.system.kept_rules import current_rules
 
 # Numbers with currency signs, separators of thousands or a percent sign.
 NUMBER = re.compile(r"[-+]?[$€£¥]?(\d{1,3}([.,'’\s]\d{3})+|\d+)([.,]\d+)?([eE][-+]?\d+)?\s*[%$€£¥]?")
+NEGATIVE_AMOUNT = re.compile(r"\([\d.,]+[.,]\d+\)|[\d.,]+[.,]\d+-")  # as accountants write it
 PLAIN_NUMBER = re.compile(r"[-+]?(\d{1,15}(\.\d*)?|\.\d+)")  # Longer whole numbers may become equal as floats.
 WITH_UNIT = re.compile(r"[-+]?\d+([.,]\d+)?\s*([^\W\d_][^\d,;]*\d?)")
 TOTAL = re.compile(
@@ -246,7 +248,9 @@ def _refuse_misread_numbers(key: str, levels: Sequence[str], codes: NDArray[np.i
     separators of thousands. `codes` has each record's index in `levels`, or -1 for a missing cell.
     """
     is_number = np.array([bool(NUMBER.fullmatch(level)) for level in levels], bool)
-    are_mostly_numbers = is_number.sum() > len(levels) / 2
+    may_have_amounts = is_number.any() and not current_rules().literal_columns
+    n_amounts = sum(bool(NEGATIVE_AMOUNT.fullmatch(level)) for level in levels) if may_have_amounts else 0
+    are_mostly_numbers = is_number.sum() + n_amounts > len(levels) / 2
     if not are_mostly_numbers:
         return
     numbers = [level for level, number in zip(levels, is_number, strict=True) if number]
@@ -256,7 +260,7 @@ def _refuse_misread_numbers(key: str, levels: Sequence[str], codes: NDArray[np.i
 
     may_be_long_identifiers = len(word_records) == 0 and most_formatted.isdecimal()
     are_plain = most_formatted.replace(".", "").isdecimal()
-    has_many_words = len(word_records) > len(codes) / 10
+    has_many_words = len(word_records) > len(codes) / 10 and not n_amounts
     may_be_mixed_codes = are_plain and has_many_words and any(map(str.isdecimal, numbers))  # as 428, 250.83 and V57
     if may_be_long_identifiers or may_be_mixed_codes:
         return

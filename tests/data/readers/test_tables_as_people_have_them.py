@@ -222,6 +222,13 @@ def test_a_point_beside_decimal_commas_is_never_a_decimal_point(tmp_path: Path) 
         read(tmp_path, "a;b;y\n900;0,25;1,5\n1.250;1,25;2,5\n1.300;2,25;0,5\n")
 
 
+@pytest.mark.parametrize("form", ["({})", "{}-"])
+def test_mostly_negative_amounts_of_accountants_are_no_categories(tmp_path: Path, form: str) -> None:
+    rows = [f"{form.format(k + 0.25)},{k % 2}" for k in range(5)]
+    with pytest.raises(InputError, match=r"'a' holds numbers, but .*0\.25.* in record 2"):
+        read(tmp_path, "\n".join(["a,y", "0.5,0", "3,1", *rows]))
+
+
 def test_truth_values_of_arff_are_categories(tmp_path: Path) -> None:
     text = "@relation golf\n@attribute windy {TRUE, FALSE}\n@attribute y {1, 2, none}\n@data\nTRUE,1\nFALSE,2\nTRUE,2\n"
     data = read(tmp_path, text, "golf.arff")
