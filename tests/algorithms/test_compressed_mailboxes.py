@@ -1,6 +1,5 @@
 """The guide's recipe for SWIFT with compressed messages."""
 
-import re
 import runpy
 from pathlib import Path
 
@@ -12,7 +11,7 @@ from fedsim.compression import TopK
 
 pytestmark = pytest.mark.slow
 
-RECIPES = Path(__file__).parents[2] / "docs" / "guide" / "recipes.md"
+RECIPE = Path(__file__).parents[2] / "docs" / "recipes" / "blocked_swift.py"
 TASK = {
     "topology": {"kind": "ring", "n": 4},
     "problem": {"kind": "ridge", "l2": 0.1, "data": {"kind": "synthetic_regression", "samples": 10, "dim": 20}},
@@ -25,9 +24,8 @@ TASK = {
 @pytest.fixture
 def blocked_swift(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (code,) = re.findall(r"^# file: blocked_swift\.py\n(.*?)^```", RECIPES.read_text(), re.M | re.S)
-    Path("blocked_swift.py").write_text(code)
-    return runpy.run_path("blocked_swift.py")["BlockedSwift"]
+
+    return runpy.run_path(str(RECIPE))["BlockedSwift"]
 
 
 def test_it_follows_swift_and_converges_with_a_fraction_of_the_bytes(blocked_swift):
