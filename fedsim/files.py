@@ -20,6 +20,7 @@ from fedsim.errors import InputError, RunError
 UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EIO)
 LONGEST_WINDOWS_FOLDER = 247  # characters in its path, by default; that of a file may have 259
 TEMPORARY_SUFFIX = ".tmp"
+UNNAMED = "run"  # the name of a scenario that has neither a file nor the key `name`
 REPLIES = "replies.log"  # the file in the folder of a run that has the replies of an app's clients
 
 

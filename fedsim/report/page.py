@@ -16,7 +16,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from fedsim.columns import column_of
 from fedsim.errors import InputError
-from fedsim.files import writing
+from fedsim.files import UNNAMED, writing
 from fedsim.report import comparison, pictures, protected, reproduce, runs, sources, sweeps
 from fedsim.report.data import page_data
 from fedsim.report.parts import Table
@@ -34,7 +34,6 @@ from fedsim.results.labels import Labels, labelled
 from fedsim.results.ownership import refuse_as_output, refuse_unsafe_folder
 from fedsim.results.protected import protects
 from fedsim.results.result import Result, StudyResult, load, with_runs
-from fedsim.scenario.load import UNNAMED
 
 FILE = PAGE
 

@@ -258,7 +258,7 @@ class RunFacts(_FileFacts, total=False):
     """whether its result is the best recorded point, and not the last one"""
     diverged: bool
     """whether the run has diverged"""
-    error: str
+    error: str | None
     """the message of the error that has ended or refused it"""
     exception: str
     """the class and the place of an exception in custom code"""

@@ -23,6 +23,7 @@ from fedsim.study.plan import say
 from fedsim.study.rank_agreement import on_root
 
 if TYPE_CHECKING:
+    from fedsim.results.facts import RunFacts
     from fedsim.results.result import Result
     from fedsim.scenario.scenario import Scenario
 
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 _SIZES = {"topology": ("n", "edges", "nodes"), "problem": ("dim", "model", "partition")}
 
 
-def needs_problem(facts: Mapping[str, Any]) -> bool:
+def needs_problem(facts: RunFacts) -> bool:
     """Return whether a run has started with inputs that only its built problem shows."""
     inputs = facts["inputs"]
     has_parts = inputs.get("probe") or of_kind(inputs, "frozen", "node_file", "returned", "program")

@@ -35,6 +35,7 @@ from fedsim.study.rank_agreement import on_root
 from fedsim.system.locks import LOCK, MARKER, OWNER, holding
 
 if TYPE_CHECKING:
+    from fedsim.results.facts import RunFacts
     from fedsim.scenario.scenario import Scenario
 
 ASIDE = "outdated-{}"
@@ -160,7 +161,7 @@ def _present_inputs(run: Scenario, before: Inputs, cache: dict[str, Any], excuse
 
 
 def _recorded(folder: Path) -> tuple[dict[str, Any], bool]:
-    facts = RunFolder(folder).read_run() if RunFolder(folder).has_run else {"inputs": {}}
+    facts: RunFacts = RunFolder(folder).read_run() if RunFolder(folder).has_run else {"inputs": {}}
     return facts["inputs"], needs_problem(facts)
 
 
