@@ -85,6 +85,7 @@ def test_perceptrons_and_several_classes_beat_a_constant(kind, label):
 
 
 @pytest.mark.parametrize(("kind", "label"), [("multinomial", "stage"), ("least_squares", "days"), ("module", "days")])
+@pytest.mark.slow
 def test_a_tiny_step_stays_at_the_start(kind, label):
     run = scenario("dp_gd", kind, label, privacy=SIMULATED) | {"schedule": {"horizon": 1}}
     start = np.random.default_rng(0).normal(size=prepared_run(run).problem.dim)
@@ -141,6 +142,7 @@ def test_the_ledger_has_the_releases_of_the_scaling():
 
 @pytest.mark.parametrize("every", [1, 100])
 @pytest.mark.parametrize("is_secure", [False, True])
+@pytest.mark.slow
 def test_a_resumed_run_stays_within_its_budget(is_secure, every):
     """Without a checkpoint, a protecting run measures its columns again, and pays for that."""
 
@@ -231,6 +233,7 @@ def test_the_advice_for_an_own_network_is_one_run_that_learns(method):
     assert fedsim.run(run, overrides=caught.value.advice, privacy=run["privacy"] | SIMULATED).last("loss") < 0.55
 
 
+@pytest.mark.slow
 def test_frames_and_built_in_tables_take_the_rule():
     table = patients()
     frame = {"kind": "logistic", "data": (table[[*RANGES]], table.ill, {"ranges": RANGES})}

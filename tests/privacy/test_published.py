@@ -91,6 +91,7 @@ def test_the_accuracy_has_noise_of_its_deviation():
         | {"algorithm": {"kind": "dp_fedavg", "eta": 0.1, "clip_model": 1.0}},
     ],
 )
+@pytest.mark.slow
 def test_only_a_split_of_single_classified_records_has_an_accuracy(run):
     patients(50).to_csv("other.csv", index=False)
     assert "covered_accuracy" not in fedsim.run(run).facts
@@ -98,6 +99,7 @@ def test_only_a_split_of_single_classified_records_has_an_accuracy(run):
 
 @pytest.mark.parametrize("kind", ["logistic", "module"])
 @pytest.mark.parametrize("cells", [{"age": 1e39, "dose": -1e39}, {"ill": 0}, {"ill": 1}])
+@pytest.mark.slow
 def test_a_changed_held_out_record_moves_the_count_by_at_most_one(without_noise, kind, cells):
     """Without ranges, 1e39 is infinite in the numbers of a network."""
     scores = []
@@ -111,6 +113,7 @@ def test_a_changed_held_out_record_moves_the_count_by_at_most_one(without_noise,
     assert scores[0]["value"] > 0.5
 
 
+@pytest.mark.slow
 def test_an_ignored_label_adds_nothing_and_keeps_the_size(without_noise):
     features = np.random.default_rng(0).normal(size=(600, 2))
     labels = (features[:, 0] > 0).astype(int)
@@ -169,6 +172,7 @@ def test_the_total_counts_the_accuracies(has_one_split):
     assert exported(study.runs[0].folder)["study"]["epsilon"] == pytest.approx(expected, abs=0.01)
 
 
+@pytest.mark.slow
 def test_an_export_states_the_total_with_other_deltas_the_weakest_trust_and_the_plain_runs():
     run = scenario(privacy={"trust": "local"}) | PLAIN | {"sweep": {"algorithm.eta": [0.1, 0.5]}}
     fedsim.sweep(run | {"privacy": {"epsilon": 1, "delta": 1e-5}}, folder="out")
@@ -237,6 +241,7 @@ def test_an_export_only_takes_the_trained_vector_from_the_run(node):
     assert float(torch.load("m.pt").get("_extra_state", 0)) == result.model().largest == 0
 
 
+@pytest.mark.slow
 def test_a_local_buffer_that_training_changes_is_refused():
     model = torch.nn.Sequential(torch.nn.BatchNorm1d(3, affine=False), torch.nn.Linear(3, 2))
     run = by_users(model, local=["BatchNorm1d"])
@@ -292,6 +297,7 @@ def test_every_noisy_value_lies_on_a_public_grid(method, trust):
         assert (steps == steps.round()).all()
 
 
+@pytest.mark.slow
 def test_no_metric_ends_a_protecting_run():
     features = np.random.default_rng(0).uniform(0, 1, (400, 1))
     counts = np.exp(1 + features[:, 0]).round()
