@@ -128,6 +128,8 @@ class _FileFacts(TypedDict, total=False):
     """the places at which `inf` or `nan` is a text, and no number"""
     name: str
     """the name of the scenario"""
+    note_codes: dict[str, str]
+    """a code for each of the `notes` that fedsim reads itself"""
 
 
 class RunFacts(_FileFacts, total=False):
@@ -200,6 +202,8 @@ class RunFacts(_FileFacts, total=False):
     """the earlier ways to build its inputs, which it keeps when it resumes"""
     kept_parameters: dict[str, Any]
     """the parameters that an earlier version has derived for it"""
+    unit_box: Any
+    """the bounds of a black box whose stored model is a point of the unit cube"""
     extended_from: dict[str, Any]
     """the `horizon` and the `digest` of the run that it extends"""
     retimed_from: str
@@ -270,8 +274,6 @@ class RunFacts(_FileFacts, total=False):
     """whether this cell of a sweep has invalid settings"""
     notes: list[str]
     """notes for readers of the result"""
-    note_codes: dict[str, str]
-    """a code for each note that fedsim reads itself"""
     advice: dict[str, Any]
     """overrides that probably give a better result"""
 
