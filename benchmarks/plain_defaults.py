@@ -61,13 +61,13 @@ def perceptron(file: str, n: int, rounds: int) -> float:
     def forward(A: Any, x: Any) -> Any:
         U, a, V, b = np.split(x, np.cumsum([A.shape[2] * HIDDEN, HIDDEN, HIDDEN * 10]), axis=1)
         V = V.reshape(len(x), HIDDEN, 10)
-        hidden = np.maximum(A @ U.reshape(len(x), -1, HIDDEN) + a[:, None], 0)
+        hidden = np.tanh(A @ U.reshape(len(x), -1, HIDDEN) + a[:, None])
         return hidden @ V + b[:, None], hidden, V
 
     def gradient(A: Any, y: Any, x: Any) -> Any:
         logits, hidden, V = forward(A, x)
         outer = (softmax(logits, axis=2) - np.eye(10)[y]) / BATCH
-        inner = outer @ V.mT * (hidden > 0)
+        inner = outer @ V.mT * (1 - hidden**2)
         parts = A.mT @ inner, inner.sum(1), hidden.mT @ outer, outer.sum(1)
         return np.concatenate([part.reshape(n, -1) for part in parts], axis=1)
 

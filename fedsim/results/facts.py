@@ -171,6 +171,7 @@ class RunFacts(_FileFacts, total=False):
     is_tuning: bool
     """whether it is a tuning run"""
     tuned_on: str
+    compared: str
     """the metric by which its study selects"""
     budget: dict[str, float]
     """the cost at which its study compares"""

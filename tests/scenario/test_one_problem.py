@@ -204,6 +204,13 @@ def test_rare_categories_stay_sparse_if_a_free_intercept_absorbs_their_means(key
     assert is_sparse(problem.matrix) == stays_sparse
 
 
+def test_rare_categories_are_centred_if_the_table_is_dense_anyway():
+    """Otherwise, the start would be far from the minimiser in the direction that only the penalty determines."""
+    wards = pd.DataFrame({"age": RNG.normal(size=100), "ward": ["a"] * 50 + ["b"] * 45 + ["c"] * 5})
+    problem = prepared_run(scenario({"data": (wards, RNG.normal(size=100))})).problem
+    np.testing.assert_allclose(problem.features[:, :-1].mean(axis=0), 0, atol=1e-12)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("unit", "is_advised"), [(1e4, True), (1, False)])
 def test_a_network_that_diverges_on_unscaled_columns_gets_the_advice_to_scale_them(unit, is_advised):
