@@ -171,8 +171,9 @@ class RunFacts(_FileFacts, total=False):
     is_tuning: bool
     """whether it is a tuning run"""
     tuned_on: str
-    compared: str
     """the metric by which its study selects"""
+    compared: str
+    """the metric of its study's question, which every row has"""
     budget: dict[str, float]
     """the cost at which its study compares"""
     compared: str
