@@ -6,6 +6,8 @@ A path starts in this package, or else in `fedsim`:
   `observing/backlog.py`; the limits of costs: `engine/limits.py`.
 - When has a run converged or diverged? See `observing/convergence.py`, whose tests are in each checkpoint; the runs
   that need a horizon: `build.py`; `observing/divergence.py`.
+- Which metrics does a large problem leave out? See `space_out_costly_metrics` in `observing/gauge.py`, and
+  `has_slow_optimum` in `observing/metrics.py`; the optimum of workers: `shared_optima.py`.
 - Which model is evaluated on which records? See `SCORED` in `columns.py`; `observing/scores.py`.
 - When does a row restore the global generators? If a hook or other custom code could notice: `replaces_generators` in
   `engine/rounds/run.py`.

@@ -5,7 +5,7 @@ import pytest
 import torch
 from scipy.special import expit
 from sklearn.datasets import load_breast_cancer
-from support.runs import prepared_run
+from support.runs import final_result, prepared_run
 
 import fedsim
 from fedsim.data.table import Data
@@ -115,7 +115,7 @@ def test_a_loss_far_above_its_start_has_a_note(tmp_path):
     """Gradients of logistic regression are bounded, so such a run never overflows."""
     sections = scenario(RAW, "ring", {"kind": "gradient_tracking", "eta": 0.1}, 10)
     sections["problem"] = {"kind": "logistic", "l2": L2, "data": {"kind": "breast_cancer"}}
-    notes = fedsim.run(sections, folder=tmp_path).facts["notes"]
+    notes = final_result(fedsim.run, sections, folder=tmp_path).facts["notes"]
     assert any(note.startswith("loss grew from 0.693") and "problem.data.normalise" in note for note in notes)
 
 

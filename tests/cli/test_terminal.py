@@ -144,8 +144,9 @@ def test_a_black_box_ends_with_its_point_in_the_units_of_the_user(tmp_path, caps
     problem = {"kind": "function", "function": f"{tmp_path}/box.py:cost", "lower": [10, -10], "upper": [20, 0]}
     sections = {"topology": {"kind": "server", "n": 2}, "algorithm": {"kind": "fedzo"}, "schedule": {"horizon": 8}}
     print_result(fedsim.run(sections, problem=problem, folder=tmp_path / "out"), as_json=False, with_figures=False)
-    result, point, costs = capsys.readouterr().out.splitlines()[1:4]
-    assert result.startswith("result   loss went from 5 to ")
+    verdict, result, point, costs = capsys.readouterr().out.splitlines()[1:5]
+    assert verdict.startswith("result   the returned point is the best recorded one")
+    assert result.lstrip().startswith("loss went from 5 to ")
     assert json.loads(point.removeprefix("point")) == pytest.approx([13, -4], abs=0.3)
     assert costs.startswith("costs    8 rounds; ")
 

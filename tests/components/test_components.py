@@ -123,13 +123,12 @@ def test_every_mistake_of_every_section_comes_in_one_report():
     with pytest.raises(InputError) as refused:
         load_study(scenario)
     for part in (
-        "7 errors",
+        "6 errors",
         "problem.data.normalize: unknown key (did you mean 'normalise'?); known: ",
         "problem.partition.kind: 'iidd' is not known (did you mean 'iid'?)",
         "algorithm.local_steps: input should be a valid integer ('3' given); write it without quotes",
         "algorithm.optimiser.stp: unknown key (did you mean 'step'?); known: kind, step, momentum",
         "algorithm.batch.size: input should be a valid integer (true given)",
         "schedule.horizn: unknown key (did you mean 'horizon'?)",
-        "schedule.horizon: this key is missing",
     ):
         assert part in str(refused.value)

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from support.cases import without_trials
+from support.runs import final_result
 
 import fedsim
 from fedsim import Mean, Shared, StepSize
@@ -132,7 +133,7 @@ class Scheduled(fedsim.EventAlgorithm):
 def test_schedule_in_all_functions_of_events(tmp_path):
     """Every function of an asynchronous method sees the step size of its node's number of gradients."""
     sections = SERVER | {"topology": {"kind": "ring", "n": 6}, "schedule": {"horizon": 3}}
-    result = fedsim.run(algorithm=Scheduled([1, 2, 3]), **sections, folder=tmp_path)
+    result = final_result(fedsim.run, algorithm=Scheduled([1, 2, 3]), **sections, folder=tmp_path)
     counts = last_step(Scheduled([1, 2, 3]), **sections).state.count
     assert len(np.unique(counts)) > 1
     for node in range(6):
@@ -158,7 +159,9 @@ class Showing(fedsim.SyncAlgorithm):
 
 def test_schedule_outside_of_rounds(tmp_path):
     """The start has the first step size of a schedule, and observations that of the latest round."""
-    result = fedsim.run(algorithm=Showing([1, 8, 2]), **SERVER | {"schedule": {"horizon": 3}}, folder=tmp_path)
+    result = final_result(
+        fedsim.run, algorithm=Showing([1, 8, 2]), **SERVER | {"schedule": {"horizon": 3}}, folder=tmp_path
+    )
     assert result.metrics["eta"].tolist() == [1, 1, 8, 2]
     assert result.model(0).tolist() == [1 + 2] * 4
     assert result.last("reported_wall_seconds") == 7
@@ -172,7 +175,9 @@ class ShowingTwo(Showing):
 
 def test_schedule_in_named_models(tmp_path):
     """A method with named models also shows those of the latest round's step size, and not of the largest one."""
-    result = fedsim.run(algorithm=ShowingTwo([1, 8, 2]), **SERVER | {"schedule": {"horizon": 3}}, folder=tmp_path)
+    result = final_result(
+        fedsim.run, algorithm=ShowingTwo([1, 8, 2]), **SERVER | {"schedule": {"horizon": 3}}, folder=tmp_path
+    )
     assert result.model(0).tolist() == [1 + 2] * 4
 
 

@@ -13,7 +13,7 @@ from support import written_results
 from support.launching import cli
 
 import fedsim
-from fedsim.errors import Diverged, InputError
+from fedsim.errors import InputError
 from fedsim.report.data import page_data
 from fedsim.report.page import contents, html, write
 from fedsim.report.parts import Table, median_with_quartiles, number, text_of
@@ -111,8 +111,7 @@ def page_of(folder):
 def steps(tmp_path_factory):
     """A study of which one variant diverges."""
     folder = tmp_path_factory.mktemp("steps") / "study"
-    with pytest.raises(Diverged):
-        fedsim.run({**RING, "variants": {"small": {}, "<i>huge</i>": {"algorithm.eta": 1e4}}}, folder=folder)
+    fedsim.run({**RING, "variants": {"small": {}, "<i>huge</i>": {"algorithm.eta": 1e4}}}, folder=folder)
     return folder
 
 

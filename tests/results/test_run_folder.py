@@ -53,7 +53,9 @@ def test_results_are_never_overwritten(tmp_path):
         fedsim.run(EVENTS, folder=tmp_path / "mine")
     with pytest.raises(InputError, match="strong convexity"):
         fedsim.run(
-            EVENTS | {"variants": {"a": {}, "b": {"problem": BATCHES["problem"] | {"l2": 0.0}}}}, folder=tmp_path / "s"
+            EVENTS
+            | {"variants": {"a": {}, "b": {"problem": BATCHES["problem"] | {"l2": 0.0}, "algorithm.nu": "theorem4"}}},
+            folder=tmp_path / "s",
         )
     assert not (tmp_path / "s").exists()
 

@@ -46,7 +46,7 @@ def test_defaults_are_filled_in(tmp_path):
     assert (run.seed, run.data_seed, run.name) == (4, 4, "good")
     assert run.schedule == {"horizon": 10, "kind": "poisson"}
     assert run.start["kind"] == "zeros"
-    assert run.record["every"] == 1.0
+    assert run.record["output"] == "flowed"
 
 
 def test_the_resolved_file_is_the_same_scenario(tmp_path):

@@ -12,7 +12,7 @@ from support.runs import interrupted_run
 from support.small_runs import BATCHES, EVENTS, ROUNDS
 
 import fedsim
-from fedsim.errors import Diverged, InputError
+from fedsim.errors import InputError
 from fedsim.results.recorder import Recorder
 from fedsim.scenario.load import load_study
 from fedsim.study.execution.pending import write_pending_run
@@ -110,8 +110,8 @@ def test_a_study_is_resumed_beyond_a_run_that_diverged(tmp_path):
     assert [run.status for run in fedsim.load(tmp_path / "out").runs] == ["failed", "interrupted", "waiting"]
     played = set()
     for _ in range(2):  # the second time nothing is left to play
-        with pytest.raises(Diverged, match=r"wild-seed0: .*diverges"):
-            fedsim.resume(tmp_path / "out", progress=lambda name, *rest: played.add(name))
+        study = fedsim.resume(tmp_path / "out", progress=lambda name, *rest: played.add(name))
+        assert [run.variant for run in study.runs if run.outcome == "diverged"] == ["wild"]
     assert played == {"cut-seed0", "waits-seed0"}
     assert [run.status for run in fedsim.load(tmp_path / "out").runs] == ["failed", "finished", "finished"]
 
@@ -224,10 +224,10 @@ def test_a_run_whose_scenario_code_or_data_changed_is_not_resumed(tmp_path):
             fedsim.resume(tmp_path / "run")
         file.write_text(before)
     file = tmp_path / "run" / "scenario.yaml"
-    file.write_text(file.read_text().replace("every: 1.0", "every: 2.0"))
+    file.write_text(file.read_text().replace("output: flowed", "output: lazy"))
     with pytest.raises(InputError, match="the section record"):
         fedsim.resume(tmp_path / "run")
-    file.write_text(file.read_text().replace("every: 2.0", "every: 1.0"))
+    file.write_text(file.read_text().replace("output: lazy", "output: flowed"))
     assert fedsim.resume(tmp_path / "run").digest == fedsim.run(tmp_path / "s.yaml", folder=tmp_path / "whole").digest
 
 

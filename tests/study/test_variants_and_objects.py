@@ -78,8 +78,7 @@ def test_a_long_study_runs_side_by_side_to_the_same_digest(tmp_path, monkeypatch
     assert (together.status, together.digest) == ("finished", alone.digest)
     wild = EVENTS | {"schedule": {"horizon": 400}, "variants": {
         "fine": {}, "wild": {"algorithm": {"kind": "gossip_sgd", "step": 1e6}}, "also fine": {}}}  # fmt: skip
-    with pytest.raises(Diverged, match=r"wild-seed0: .*step"):
-        fedsim.run(wild, folder=tmp_path / "wild")
+    assert "step" in fedsim.run(wild, folder=tmp_path / "wild").runs[1].facts["error"]
     assert [r.status for r in fedsim.load(tmp_path / "wild").runs] == ["finished", "failed", "finished"]
 
 
@@ -102,8 +101,8 @@ def test_variants_that_cost_the_same_are_not_called_cheaper(tmp_path):
 def test_every_run_that_diverged_is_named(tmp_path):
     """A study in one process reports all of them with variant and seed, as one in several processes does."""
     wild = {"algorithm": {"kind": "gossip_sgd", "step": 1e6}, "schedule.horizon": 400}
-    with pytest.raises(Diverged, match=r"a-seed0: .*; b-seed0: .*the other runs are in"):
-        fedsim.run({**EVENTS, "variants": {"a": wild, "b": wild, "c": {}}}, folder=tmp_path / "out")
+    with pytest.raises(Diverged, match=r"a-seed0: .*; b-seed0: .*all runs are in"):
+        fedsim.run({**EVENTS, "variants": {"a": wild, "b": wild}}, folder=tmp_path / "out")
 
 
 @pytest.mark.slow

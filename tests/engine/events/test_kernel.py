@@ -61,7 +61,7 @@ def test_rows_longer_than_a_tile():
 def dadao(problem, topology: Topology, init: str = "theorem4") -> tuple[Dynamics, np.ndarray]:
     rates = np.full(topology.m, 4.0)
     setting = RunSetting(problem, topology, rates)
-    return DADAO(init=init).resolve(setting).dynamics(setting), rates
+    return DADAO(init=init, nu="theorem4").resolve(setting).dynamics(setting), rates
 
 
 def flowed(run) -> np.ndarray:

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 import fedsim
 from fedsim.cli.main import app
-from fedsim.errors import Diverged, InputError
+from fedsim.errors import InputError
 from fedsim.results.comparison.tables import written
 from fedsim.scenario.load import load_study
 
@@ -103,13 +103,11 @@ def test_a_repeated_study_keeps_the_caveat_on_its_claim(tmp_path):
     assert "The full, unchanged scenario states: It works." in output
 
 
-def test_a_study_with_a_diverging_variant_prints_its_answer_and_the_error_once(tmp_path):
-    """The command still fails. With `--json`, it prints one object, which has the answer."""
+def test_a_study_with_a_diverging_variant_prints_its_answer(tmp_path):
+    """The command succeeds. With `--json`, it prints one object, which has the answer."""
     scenario = STUDY | {"seeds": 2, "variants": {**STUDY["variants"], "wild": {"algorithm.eta": 1e6}}}
     done = run_command(tmp_path, scenario)
-    assert isinstance(done.exception, Diverged)
-    assert str(done.exception).startswith("wild-seed0 (likewise wild-seed1): ")
-    assert (done.output + str(done.exception)).count("the run diverges") == 1
+    assert done.exit_code == 0
     assert "fast is best" in done.stdout
     assert "2 diverged" in done.stdout
     (panel,) = json.loads(run_command(tmp_path, scenario, "--json").stdout)["answer"]["panels"]
