@@ -98,7 +98,7 @@ def test_a_repeated_private_study_says_that_the_earlier_runs_have_spent_privacy(
         "select": {"metric": "loss", "seeds": 1},
     }
     earlier = fedsim.run(**sections, folder=tmp_path).facts
-    for module in ("scenario.scenario", "study.earlier_versions"):
+    for module in ("scenario.scenario", "study.continuing.earlier_versions"):
         monkeypatch.setattr(f"fedsim.{module}.__version__", "99.0.0")
     kept = f"earlier-{fedsim.__version__}"
     assert fedsim.resume(tmp_path).facts == earlier

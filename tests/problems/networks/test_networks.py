@@ -392,7 +392,7 @@ def test_outputs_and_labels_of_unlike_shapes_are_refused(loss):
         (
             network,
             {"algorithm": {"kind": "dp_sgd", "eta": 0.1, "clip_grad": 1.0}},
-            r"0\.1 \(BatchNorm2d\), 1\.1 \(Dropout\).* Call model\.eval\(\)",
+            r"but 0\.1 \(BatchNorm2d\) uses statistics.* Call model\.eval\(\)",
         ),
         (
             lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, 2)),
