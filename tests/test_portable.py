@@ -27,6 +27,8 @@ from fedsim.parallel.signals import handled_by, signal_self
 from fedsim.problems.black_boxes.evaluation import Command
 from fedsim.report import reproduce
 from fedsim.results.comparison.tables import written
+from fedsim.runtime.build import prepare
+from fedsim.scenario.load import load_study
 from fedsim.study.execution import worker_pool
 from fedsim.study.execution.forks import Fork
 from fedsim.study.folder import refuse_unwritable
@@ -295,3 +297,14 @@ def test_a_report_has_no_commands_that_windows_cannot_run(monkeypatch, tmp_path)
         whole_study, *lines = [line for _, lines in reproduce.instructions(result).commands for line in lines]
         assert whole_study.startswith("fedsim run")
         assert [" ".join(line.split()[:2]) for line in lines] == starts
+
+
+@pytest.mark.parametrize("algorithm", [{"kind": "dadao"}, {"kind": "swift", "eta": 0.1}])
+def test_a_live_run_of_several_processes_is_refused_on_windows(algorithm, monkeypatch):
+    """Gossip and mailboxes need calls of sockets that it lacks."""
+    (scenario,) = load_study(TINY | {"algorithm": algorithm, "schedule": {"kind": "live", "horizon": 1}}).runs
+    prepared = prepare(scenario)
+    monkeypatch.setattr(prepared.layout, "size", 2)
+    monkeypatch.setattr("fedsim.live.connections.sys", SimpleNamespace(platform="win32"))
+    with pytest.raises(fedsim.InputError, match="on Windows, a live run cannot have several processes"):
+        prepared.runner()

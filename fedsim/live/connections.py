@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import socket
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from fedsim.errors import RunError
+from fedsim.errors import RunError, Unavailable
 from fedsim.parallel.sockets import is_within_host, meet
 
 if TYPE_CHECKING:
@@ -15,6 +16,15 @@ if TYPE_CHECKING:
 # Bytes of a connection's buffer within a host, so that it fits into a cache. Linux would use far larger buffers.
 BUFFER = 1 << 19
 _MOST_BUFFERS = 1024  # The system accepts no more in one call.
+
+
+def refuse_windows(n_ranks: int) -> None:
+    """Raise an error if several ranks would need `sendmsg` and `poll`, which Windows lacks."""
+    if n_ranks > 1 and sys.platform == "win32":
+        raise Unavailable(
+            "schedule.kind: on Windows, a live run cannot have several processes. Use one process, WSL, or a simulated"
+            " cluster"
+        )
 
 
 def connect(transport: Transport, peers: list[int]) -> dict[int, socket.socket]:
