@@ -433,7 +433,7 @@ def test_the_table_of_events_is_what_a_run_has_played(tmp_path):
     paper = Dadao(curvatures.min(), curvatures.max(), constants["chi1"], constants["chi2"])
     grad = lambda i, x: curvatures[i] * (x - centres[i])
     played = [(e.time, e.node, None if e.kind == "gradient" else e.peer) for e in table.itertuples()]
-    v, last = paper.play(paper.start(np.zeros((6, 2)), grad, "theorem4"), grad, played)
+    v, last = paper.play(paper.start(np.zeros((6, 2)), grad, "centred"), grad, played)
     x = [expm(paper.flow * (run.metrics.time.iloc[-1] - t)) @ own for t, own in zip(last, v, strict=True)]
     assert run.model() == pytest.approx(np.mean([own[0] for own in x], axis=0), rel=1e-10)
     rounds = fedsim.run({**scenario, "algorithm": {"kind": "extra"}, "stop": None}, folder=tmp_path / "rounds")
