@@ -9,11 +9,11 @@ from __future__ import annotations
 import copy
 import hashlib
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from contextlib import suppress
 from numbers import Number
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import cvxpy as cp
 import numpy as np
@@ -221,6 +221,8 @@ def _digest_of(part: Any, known: dict[int, bytes]) -> bytes:
     if sp.issparse(part):
         return _digest_of([part.shape, *sp.find(part)], known)
     if not isinstance(part, cp.Expression | Constraint):
+        if isinstance(part, Sized) and not isinstance(part, str):  # an index, such as a range or a mask of pandas
+            return _digest_of(np.ravel(cast(Any, part)).tolist(), known)
         return (repr(part) if isinstance(part, Number | str | slice) else type(part).__name__).encode()
     if id(part) not in known:
         data = [part.value] if isinstance(part, Leaf) else part.get_data() or []

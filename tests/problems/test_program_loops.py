@@ -2,6 +2,7 @@
 
 import cvxpy as cp
 import numpy as np
+import pandas as pd
 import pytest
 
 import fedsim
@@ -53,10 +54,11 @@ def test_a_further_run_solves_the_new_data_and_leaves_the_earlier_result(is_para
     assert second.last("suboptimality") < 1e-3
 
 
-def test_data_that_only_decide_an_index_count():
+@pytest.mark.parametrize("index", [int, lambda k: range(k, k + 1), lambda k: pd.Series([0, 1]) == k])
+def test_data_that_only_decide_an_index_count(index):
     """All constants stay equal."""
     blocked = [0]
-    program = Program(lambda i, x: (cp.sum_squares(x - 1), [x[blocked[0]] <= 0]), 3, 2)
+    program = Program(lambda i, x: (cp.sum_squares(x - 1), [x[index(blocked[0])] <= 0]), 3, 2)
     np.testing.assert_allclose(run(program).model(), [0, 1], atol=1e-4)
     blocked[0] = 1
     np.testing.assert_allclose(run(program).model(), [1, 0], atol=1e-4)
