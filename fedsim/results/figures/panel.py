@@ -180,7 +180,7 @@ def default_limits(runs: Sequence[Result], metric: str) -> tuple[float | None, f
     least = min(float(np.trim_zeros(known_values(run, metric), "f").min()) for run in runs)
     if least < rounding_error:
         return float(10.0 ** np.floor(np.log10(rounding_error))), top
-    return (0.8 * least if least > np.nanmin(values) else None), top
+    return (0.8 * least if np.nanmin(values) < least < np.inf else None), top
 
 
 def is_spread_out(runs: Sequence[Result], cost: str) -> bool:

@@ -44,6 +44,14 @@ def test_a_figure_has_the_width_of_the_page_and_one_legend(many, tmp_path):
 
 
 @pytest.mark.slow
+def test_a_run_that_goes_from_zero_to_infinity_can_be_drawn(tmp_path):
+    """The consensus error does this if a run diverges before its second observation."""
+    result = study(tmp_path / "s", [("A", 0, [0, np.inf], {"metric": "consensus"})])
+    (axis,) = result.plot(metric="consensus", against="bytes").figure.axes
+    assert np.isfinite(axis.get_ylim()).all()
+
+
+@pytest.mark.slow
 def test_a_figure_is_fit_for_a_journal(tmp_path):
     """TrueType fonts, also if a script saves it again; axes in words, straight lines, no rounding errors, no text."""
     runs = [("A", s, [10.0 ** -min(k, 29) for k in range(40)], {"metric": "distance"}) for s in range(2)]
