@@ -50,6 +50,12 @@ def test_a_confirmation_of_the_data_keeps_the_noise_unless_the_run_is_stored(tmp
     assert len({noise_seed.sampling_seed(study.runs[0]) for study in stored}) == 2
 
 
+def test_a_scenario_from_before_the_key_allow_keeps_its_noise(tmp_path):
+    """The conversion adds this key. The number is the seed in 0.14.0."""
+    study = load_again({"source": PRIVATE | {"problem": on_file(tmp_path / "a.csv")}, "scenario_format": 0})
+    assert noise_seed.sampling_seed(study.runs[0]) == 16119461526538954783
+
+
 def test_other_data_or_settings_have_other_noise(tmp_path):
     """This also holds under the same file name. What a run records does not count."""
     file = tmp_path / "a.csv"

@@ -55,9 +55,12 @@ def preparation(content: Facts) -> Facts:
 
 def with_defaults(sections: dict[str, Any], base: Path) -> dict[str, Any]:
     """Return the sections of one run, with the old value of each changed default that they do not set."""
-    if "problem_defaults" not in sections:  # An earlier step has set those of its format.
+    rules = [*_RULES]
+    if "problem_defaults" in sections:  # An earlier step has set those of its format, and has added `data.allow`.
+        rules.remove("allow_in_seed")
+    else:
         sections = sections | {"problem_defaults": table_defaults(sections.get("problem"), sections["study"], base)}
-    sections = sections | {"kept_rules": [*_RULES]}
+    sections = sections | {"kept_rules": rules}
     record, schedule = sections.get("record") or {}, sections.get("schedule")
     is_live = isinstance(schedule, Mapping) and schedule.get("kind") == "live"
     if isinstance(record, Mapping) and record.get("every") is None and not is_live:
