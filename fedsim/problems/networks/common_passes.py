@@ -19,7 +19,9 @@ from fedsim.problems.networks.row_gradients import RowGradients
 from fedsim.problems.networks.tasks import Task
 
 MIN_RECORDS_PER_PASS = 256  # Fewer would be slow. More would leave large gaps in the heap if the layers are wide.
-PASS_BYTES = 8 << 20  # Small models read more records at a time, until their intermediate results take this memory.
+# Small models read more records at a time, until their intermediate results take this memory.
+# With more, the records leave the CPU's cache before the first layer reads them.
+PASS_BYTES = 4 << 20
 
 
 class CommonPasses:
