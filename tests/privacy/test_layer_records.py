@@ -23,7 +23,7 @@ from fedsim.problems.models.residual_cnn import ResidualCNN
 from fedsim.problems.models.transformer import Transformer
 from fedsim.problems.networks.layer_records import LayerRecords
 from fedsim.problems.networks.module import ModuleProblem
-from fedsim.problems.networks.single_records import MappedRecords, PlainRecords
+from fedsim.problems.networks.single_records import MappedRecords, PlainRecords, RandomRecords
 from fedsim.problems.record_forms import Factors, joined
 
 M, WIDTH = 5, 32
@@ -390,3 +390,38 @@ def test_a_private_cnn_has_one_digest_alone_after_a_resume_and_in_a_job(tmp_path
     job = launch("mpi", 2, "run", tmp_path / "s.yaml", "--folder", tmp_path / "job", "--no-plot", cwd=tmp_path)
     assert job.returncode == 0, job.stderr
     assert fedsim.load(tmp_path / "job").digest == alone.digest
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("layers", "way"),
+    [
+        ([nn.Dropout(0.3), nn.Identity()], LayerRecords),
+        ([nn.Dropout(0.5, inplace=True), nn.Dropout(0.2, inplace=True)], LayerRecords),
+        ([nn.Dropout(0.0), nn.Dropout(0.4)], LayerRecords),
+        ([nn.Dropout(0.3), nn.Sequential(nn.Unflatten(1, (8, 4)), nn.Dropout1d(0.5), nn.Flatten())], RandomRecords),
+    ],
+    ids=["inputs", "in place", "hidden", "channels"],
+)
+def test_dropout_has_the_mask_of_a_pass_over_the_record_alone(layers, way):
+    """A record's seed decides its masks, at both points of a difference. Only plain dropout takes one pass."""
+    torch.manual_seed(0)
+    model = nn.Sequential(layers[0], nn.Linear(WIDTH, WIDTH), layers[1], nn.Tanh(), nn.Linear(WIDTH, 3)).double()
+    inputs, labels, seeds = torch.randn(M, WIDTH).double(), torch.arange(M) % 3, 2**62 + 977 * np.arange(M)
+    problem = problem_of(model, inputs.clone(), labels)
+    assert type(problem.per_record()) is way
+    gradients = problem.per_record().with_seeds(seeds)
+    x, y = (problem.initial + 0.05 * torch.randn(problem.dim).double() for _ in range(2))
+
+    def alone(point):
+        rows = []
+        for i, seed in enumerate(seeds):
+            torch.manual_seed(seed)
+            rows.append(plain_gradients(model, problem.tensor_names, point, inputs[[i]], labels[[i]]))
+        return [torch.cat(layer) for layer in zip(*rows, strict=True)]
+
+    for before, old in (None, None), (y, alone(y)):
+        expected = plain_terms(alone(x), old, Clip(0.3))
+        assert (contributions(gradients, x, Clip(0.3), before) - expected).abs().max() < 1e-11
+        of_two = clipped_sum(gradients, 0, np.array([3, 1]), np.ones(2), x, Clip(0.3), before)
+        assert (of_two - expected[3] - expected[1]).abs().max() < 1e-11

@@ -6,6 +6,7 @@ The model runs under `vmap`, on batches of one record. Each function of torch th
   gradient of its output give this use's part of each record's gradient.
 - Any other function gets a separate view of the tensor for each record, for which autograd finds explicit gradients.
   Attention is one such function, with all its projections. So is a convolution with groups or with many patches.
+- Dropout takes each record's mask from a generator with that record's seed, as a pass over this record alone would.
 
 A tensor's gradient is the sum over its uses in this very pass. So nothing is assumed about weights that are tied, used
 twice or used outside their layer. The model needs a proof (`proof.py`), which shows that it reaches its parameters only
@@ -18,6 +19,7 @@ import math
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from copy import copy
 from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple
@@ -42,6 +44,7 @@ from fedsim.problems.record_forms import ByLayer, Factors, Form, Rows, Whole, jo
 CPU_BYTES, DEVICE_BYTES = 1 << 25, 1 << 28
 MODELS_PER_PASS = 4  # A pass may always use the memory of this many models, because its sum has the size of one.
 MOST_PATCH_NUMBERS = 1 << 16  # of one record. Copying more takes longer than explicit gradients by a convolution.
+GENERATOR_BYTES = 5000  # the state of one of torch's random generators
 CONVOLUTIONS = torch.conv1d, torch.conv2d, torch.conv3d
 RECURRENCES = torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu
 
@@ -57,30 +60,41 @@ class LayerRecords:
         records: function `(node, record numbers) -> (inputs [m, ...], labels [m, ...])`.
     """
 
+    _seeds: NDArray[np.int64]
+
     def __init__(self, loop: Loop, example: tuple[torch.Tensor, torch.Tensor], records: Records) -> None:
         assert isinstance(loop.step, DefaultStep)
         self._step = loop.step
         self._layout = layout = loop.layout
         self._records = records
+        self.is_random = loop.effects.is_random
         self._recurrent_layers = [layer for layer in layout.model.modules() if isinstance(layer, nn.RNNBase)]
         layers = groupby(range(len(layout.names)), key=lambda tensor: layout.names[tensor].rpartition(".")[0])
         self._tensors_by_layer = [list(tensors) for _, tensors in layers]
 
-        uses = self._uses(*example, layout.initial)
+        uses = self._uses(*example, layout.initial, seeds=[0])
         form_bytes = sum(form.nbytes for forms in uses for form in {*forms, joined(forms)})
         budget = max(CPU_BYTES if layout.initial.is_cpu else DEVICE_BYTES, MODELS_PER_PASS * layout.initial.nbytes)
         # On the CPU, torch takes a far slower kernel for the convolution of a single volume.
         has_volumes = any(isinstance(layer, (nn.Conv3d, nn.ConvTranspose3d)) for layer in layout.model.modules())
         self.least_chunk = 2 if has_volumes else 1
-        self.chunk = max(self.least_chunk, budget // (loop.effects.record_bytes + form_bytes))
+        record_bytes = loop.effects.record_bytes + form_bytes + (GENERATOR_BYTES if self.is_random else 0)
+        self.chunk = max(self.least_chunk, budget // record_bytes)
+
+    def with_seeds(self, seeds: NDArray[np.int64]) -> LayerRecords:
+        """Return the gradients for one node, given a seed for each of its records."""
+        other = copy(self)
+        other._seeds = seeds
+        return other
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> ByLayer:
         """Return the gradients of these records of a node at `x [dim]`."""
-        uses = self._uses(*self._records(node, records), x)
+        seeds = self._seeds[records].tolist() if self.is_random else []
+        uses = self._uses(*self._records(node, records), x, seeds)
         return ByLayer([[joined(uses[tensor]) for tensor in layer] for layer in self._tensors_by_layer])
 
     @torch.enable_grad()
-    def _uses(self, inputs: torch.Tensor, labels: torch.Tensor, x: torch.Tensor) -> list[list[Form]]:
+    def _uses(self, inputs: torch.Tensor, labels: torch.Tensor, x: torch.Tensor, seeds: list[int]) -> list[list[Form]]:
         """Make a forward and a backward pass. Return the gradients from all uses of each trained tensor."""
         # After a functional call, cuDNN would move these weights in the next pass, where it could only see their views.
         for layer in self._recurrent_layers:
@@ -92,9 +106,10 @@ class LayerRecords:
         values = [tensor.detach().clone() if m == 1 else tensor.detach() for tensor in trained]
         views = [value.expand(m, *value.shape).requires_grad_() for value in values]
         calls: list[_Call] = []
+        generators = [torch.Generator(x.device).manual_seed(seed) for seed in seeds] if self.is_random else []
 
         def loss(own_views: list[torch.Tensor], record: torch.Tensor, label: torch.Tensor) -> torch.Tensor:
-            with _Interception(dict(zip(map(id, trained), own_views, strict=True)), calls, m):
+            with _Interception(dict(zip(map(id, trained), own_views, strict=True)), calls, m, generators):
                 outputs = self._step.reader(record[None])
             return self._step.loss.per_record(outputs, label[None])
 
@@ -136,11 +151,14 @@ class _Call(NamedTuple):
 class _Interception(TorchFunctionMode):
     """Within `vmap` over m records, adds each use of a trained tensor to `calls`, or gives it `views[its id]`."""
 
-    def __init__(self, views: dict[int, torch.Tensor], calls: list[_Call], m: int) -> None:
+    def __init__(
+        self, views: dict[int, torch.Tensor], calls: list[_Call], m: int, generators: list[torch.Generator]
+    ) -> None:
         super().__init__()
         self._views = views
         self._calls = calls
         self._m = m
+        self._generators = generators
         self._level = _functorch.current_level()
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -148,6 +166,8 @@ class _Interception(TorchFunctionMode):
         own_args = self._with_views(args)
         if layer := self._layer_with_shared_weight(func, args, options):
             return self._of_one_record(layer(self._of_all_records(own_args[0])))
+        if func is F.dropout and options["training"] and 0 < options["p"] < 1:
+            return self._dropout(own_args[0], 1 - options["p"], options["inplace"])
         if func in RECURRENCES:
             return self._record_by_record(func, own_args)
         # `vmap` has no rule for the fused kernels of attention.
@@ -162,6 +182,14 @@ class _Interception(TorchFunctionMode):
 
     def _of_one_record(self, tensor: torch.Tensor) -> torch.Tensor:
         return _functorch._add_batch_dim(tensor, 0, self._level)
+
+    def _dropout(self, inputs: torch.Tensor, kept_share: float, is_in_place: bool) -> torch.Tensor:
+        with torch._C._DisableFuncTorch():  # Within `vmap`, any other draw is an error.
+            masks = torch.empty(self._m, *inputs.shape, dtype=inputs.dtype, device=inputs.device)
+            for mask, generator in zip(masks, self._generators, strict=True):
+                mask.bernoulli_(kept_share, generator=generator)
+        factors = self._of_one_record(masks.div_(kept_share))
+        return inputs.mul_(factors) if is_in_place else inputs * factors
 
     def _record_by_record(self, func: Any, args: Any) -> Any:
         """Call a recurrent layer, which `vmap` does not support, for each record with its own views of the weights."""

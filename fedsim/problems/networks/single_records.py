@@ -213,7 +213,19 @@ def proved_shortcut(loop: Loop, loss: Any, records: Records) -> RecordGradients 
     uniform = partial(torch.rand, generator=torch.Generator().manual_seed(0))
     feed.inputs = uniform((2, *feed.inputs.shape[1:])).to(feed.inputs)
     feed.labels = uniform((2, *feed.labels.shape[1:])).to(feed.labels)
-    plain = PlainRecords(trial, NodeRecords([np.arange(2)]))
+    table = NodeRecords([np.arange(2)])
+
+    def trial_records(_node: Any, chosen: NDArray[np.int64]) -> tuple[torch.Tensor, torch.Tensor]:
+        return feed(torch.from_numpy(chosen))
+
+    if loop.effects.is_random:
+        seeds = np.array([1, 2])
+        with suppress(*FAILURES):  # `vmap` raises an error for any random numbers but those of plain dropout.
+            by_layer = partial(LayerRecords, loop, feed(torch.arange(1)))
+            one_by_one = RandomRecords(trial, table).with_seeds(seeds)
+            if loop.augment is None and agrees(by_layer(trial_records).with_seeds(seeds), one_by_one, node=0):
+                return by_layer(records)
+        return None
 
     # The formulas for a perceptron also serve many small nodes in one call. They need all its tensors in x, in order.
     ways: list[Callable[[Records], RecordGradients]] = []
@@ -226,7 +238,7 @@ def proved_shortcut(loop: Loop, loss: Any, records: Records) -> RecordGradients 
 
     for way in ways:
         with suppress(*FAILURES):
-            if agrees(way(lambda _, chosen: feed(torch.from_numpy(chosen))), plain, node=0):
+            if agrees(way(trial_records), PlainRecords(trial, table), node=0):
                 return way(records)
     return None
 
