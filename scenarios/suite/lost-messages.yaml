@@ -26,7 +26,7 @@ baselines:
   tuned:
     - report: {cluster.loss: 0.0}
       values:
-        dadao: {problem.L: 1.71, problem.mu: 1.58, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 0.276}
+        dadao: {problem.L: 1.71, problem.mu: 1.58, algorithm.init: theorem4, algorithm.equalise_speeds: true, schedule.ratio: 0.276}
         dproxsgt: {algorithm.eta: 0.048, algorithm.order: semi_atc}
         adom_plus: {problem.L: 35.4, problem.mu: 0.345, algorithm.multi_consensus: true}
         push_diging: {algorithm.eta: 0.048}
@@ -34,7 +34,7 @@ baselines:
       unsettled: []
     - report: {cluster.loss: 0.1}
       values:
-        dadao: {problem.L: 1.82, problem.mu: 1.54, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 0.076}
+        dadao: {problem.L: 1.82, problem.mu: 1.54, algorithm.init: theorem4, algorithm.equalise_speeds: true, schedule.ratio: 0.076}
         dproxsgt: {algorithm.eta: 0.0431, algorithm.order: semi_atc}
         adom_plus: {problem.L: 2.12, problem.mu: 2.1, algorithm.multi_consensus: false}
         push_diging: {algorithm.eta: 0.0431}
@@ -42,7 +42,7 @@ baselines:
       unsettled: []
     - report: {cluster.loss: 0.3}
       values:
-        dadao: {problem.L: 2.58, problem.mu: 2.47, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 0.333}
+        dadao: {problem.L: 2.58, problem.mu: 2.47, algorithm.init: theorem4, algorithm.equalise_speeds: true, schedule.ratio: 0.333}
         dproxsgt: {algorithm.eta: 0.0332, algorithm.order: semi_atc}
         adom_plus: {problem.L: 175.0, problem.mu: 0.0623, algorithm.multi_consensus: false}
         push_diging: {algorithm.eta: 0.0332}
@@ -50,7 +50,7 @@ baselines:
       unsettled: []
     - report: {cluster.loss: 0.6}
       values:
-        dadao: {problem.L: 2.14, problem.mu: 1.92, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 0.0838}
+        dadao: {problem.L: 2.14, problem.mu: 1.92, algorithm.init: theorem4, algorithm.equalise_speeds: true, schedule.ratio: 0.0838}
         dproxsgt: {algorithm.eta: 0.0181, algorithm.order: semi_atc}
         adom_plus: {problem.L: 140.0, problem.mu: 0.0357, algorithm.multi_consensus: false}
         push_diging: {algorithm.eta: 0.0185}

@@ -20,7 +20,7 @@ baselines:
   # `make suite` writes these values. They only hold for this task. If you change it, tune again: add baselines=all to
   # the command, or a list of methods.
   tuned:
-    dadao: {problem.L: 5.63, problem.mu: 2.72, algorithm.init: auto, algorithm.equalise_speeds: true, schedule.ratio: 16.0}
+    dadao: {problem.L: 5.63, problem.mu: 2.72, algorithm.init: theorem4, algorithm.equalise_speeds: true, schedule.ratio: 16.0}
     a2cid2: {algorithm.step: 0.00234, algorithm.momentum: 0.037, algorithm.equalise_speeds: true, schedule.ratio: 1.0}
     gossip_sgd: {algorithm.step: 0.00293, algorithm.momentum: 0.244, algorithm.equalise_speeds: true, schedule.ratio: 0.638}
     asy_sonata: {algorithm.eta: 0.0718}
