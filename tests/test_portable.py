@@ -52,6 +52,7 @@ def windows(monkeypatch):
         monkeypatch.setitem(sys.modules, module, None)
     for name in ("getuid", "geteuid", "killpg", "sched_getaffinity", "sysconf", "sysconf_names"):
         monkeypatch.delattr(os, name)
+    monkeypatch.setattr(os, "process_cpu_count", os.cpu_count)
     kernel = SimpleNamespace(GetPhysicallyInstalledSystemMemory=lambda kilobytes: 0)
     monkeypatch.setattr(ctypes, "windll", SimpleNamespace(kernel32=kernel), raising=False)
 

@@ -86,8 +86,8 @@ def sweep(
         ...     sweep={"algorithm.eta": [0.01, 0.1, 0.4]},
         ...     select={"metric": "distance"},
         ... )
-        >>> study.facts["select"]["choices"][0]["cell"]
-        {'algorithm.eta': 0.1}
+        >>> study.runs[0].settings["algorithm"]["eta"]
+        0.1
     """
     prepare_machine()
     if jobs is not None and executor is None:

@@ -509,14 +509,16 @@ def test_fedbuff_compresses_and_aggregates_robustly(tmp_path):
     method = {"kind": "fedbuff", "buffer": 5, "local_steps": 1, "optimiser": {"kind": "sgd", "step": 0.02}}
     attack = {"adversary": {"nodes": [1], "strength": 20}}
     cases = [({}, {}), *(({"compress": {"kind": "top_k", "k": k}}, {}) for k in (4, 1))]
-    cases += [({}, attack), ({"robust": {"kind": "median"}}, attack)]
-    plain, whole, sparse, attacked, defended = (
+    cases += [({"robust": {"kind": "median"}}, attack)]
+    plain, whole, sparse, defended = (
         fedsim.run(scenario | sections, algorithm=method | options, folder=tmp_path / str(number)).metrics.iloc[-1]
         for number, (options, sections) in enumerate(cases)
     )
     assert whole["distance"] == pytest.approx(plain["distance"], rel=1e-9)
     assert sparse["bytes"] < plain["bytes"]
-    assert defended["distance"] < attacked["distance"] / 10
+    with pytest.raises(fedsim.Diverged, match="Byzantine") as attacked:
+        fedsim.run(scenario | attack, algorithm=method, folder=tmp_path / "attacked")
+    assert defended["distance"] < fedsim.load(attacked.value.folder).last("distance") / 10
 
 
 def test_at_most_all_clients_work_at_the_same_time(tmp_path):

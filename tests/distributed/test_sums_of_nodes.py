@@ -172,7 +172,7 @@ def test_a_wide_optimum_has_a_note_whose_advice_avoids_it(tmp_path, monkeypatch,
     observer = observer_of(on_files(tmp_path, "logistic", 6, L1, record={"metrics": ["loss", "consensus"]})[0])
     assert (observer.notes, totals, capsys.readouterr().err) == ([], [], "")
 
-    p, _ = on_files(tmp_path, "logistic", 6, L1)
+    p, _ = on_files(tmp_path, "logistic", 6, L1, record={"metrics": ["distance"]})
     (note,) = observer_of(p).notes
     assert observer_of(p).optimum.numpy() == pytest.approx(expected, abs=1e-11)
     assert capsys.readouterr().err.count(note) == 1

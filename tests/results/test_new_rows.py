@@ -103,7 +103,8 @@ def test_a_sparse_column_and_any_name_of_a_parquet_file_are_accepted():
 def test_rows_without_the_names_of_the_clients_are_matched_by_position():
     """Other names get a warning, as do any names after a training on arrays."""
     network = lambda X: fedsim.Network(torch.nn.Linear(2, 2), clients=[(X, NEW.ill)] * 4)
-    result, unnamed = (fedsim.run(scenario() | {"problem": network(X)}) for X in (NUMBERS, NUMBERS.to_numpy()))
+    sections = scenario() | {"algorithm": {"kind": "allreduce_sgd", "eta": 1e-4}}
+    result, unnamed = (fedsim.run(sections | {"problem": network(X)}) for X in (NUMBERS, NUMBERS.to_numpy()))
     right = result.predict_proba(NUMBERS)
     NUMBERS.to_csv("bare.csv", index=False, header=False)
     NEW.iloc[:, ::-1].to_csv("named.csv", index=False)

@@ -184,6 +184,7 @@ def test_a_formula_computes_only_its_minibatch(sampling, monkeypatch):
     points = torch.from_numpy(np.random.default_rng(0).normal(size=(6, 20, 3)))
     sizes = []
     monkeypatch.setattr("fedsim.runtime.inputs.probe", lambda prepared: {})
+    monkeypatch.setattr("fedsim.runtime.play.notes_on_growth", lambda *_, **__: [])
 
     def of_batch(node, x, batch):
         sizes.append(len(batch) * x.requires_grad)

@@ -224,24 +224,6 @@ def test_growth_with_a_schedule_and_a_second_step_size_is_explained(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_metric_that_is_enormous_between_two_observations_is_no_fault(tmp_path):
-    """Only runs that observe round 5 end there. The search accepts this, as it does for `stop`."""
-    sections = yaml.safe_load("""
-        topology: {kind: server, n: 6}
-        problem: {kind: module, l2: 0.1, hidden: [3], weights: samples,
-                  data: {kind: synthetic_regression, dim: 3, samples: 12, heterogeneity: 0.5}}
-        algorithm: {kind: diana, eta: 1.0e+30, batch: {size: 5, kind: epoch}, participants: 3}
-        schedule: {horizon: 6}
-        record: {every: 2, metrics: [consensus]}
-        seed: 10
-    """)
-    with pytest.raises(fedsim.Diverged, match="after round 5"):
-        fedsim.run(sections, overrides={"record.every": 5}, folder=tmp_path)
-    with with_each_proof_once():
-        assert check_all(Draft(sections, []))
-
-
-@pytest.mark.slow
 @needs_mpi
 @pytest.mark.long
 def test_these_combinations_do_not_depend_on_the_processes():

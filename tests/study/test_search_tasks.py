@@ -248,7 +248,7 @@ def test_no_outcome_keeps_a_failed_trial(tmp_path, started, executor):
 
 
 def test_a_search_with_the_objects_of_a_script_is_one_task_and_builds_each_problem_once(tmp_path):
-    """Its runs have the data seeds 7 and 8, and the reported one 0. The command builds two, and sees them differ."""
+    """Its runs have the data seeds 7 and 8, and the reported one 0. The command builds each once, to compare them."""
 
     class Net(torch.nn.Linear):
         def forward(self, x):
@@ -264,7 +264,7 @@ def test_a_search_with_the_objects_of_a_script_is_one_task_and_builds_each_probl
         mock.patch.object(fedsim.Network, "problem", autospec=True, side_effect=fedsim.Network.problem) as build,
     ):
         study = fedsim.sweep(task, folder=tmp_path / "queue", executor=queue)
-        assert [call.args[2] for call in build.call_args_list] == [7, 8, 7, 8, 0]
+        assert [call.args[2] for call in build.call_args_list] == [7, 8, 7, 8, 0, 0]
         assert outcome(study) == outcome(fedsim.run(task, folder=tmp_path / "here"))
     assert queue.waits == [1, 1]
 

@@ -87,7 +87,7 @@ OWN_FILES = {name: node_cases.CASES[name] for name in ("dadao", "compressed", "d
 OWN_FILES["network"] = node_cases.on("module", node_cases.NPZ | {"held_out": 0.2}, hidden=[3]) | {
     "record": {"metrics": ["accuracy", "test_perplexity", "own_test_loss"]}
 }
-OWN_FILES["fzoos"] = node_cases.on() | {"algorithm": POSTPONED["fzoos"]["algorithm"]}
+OWN_FILES["fzoos"] = node_cases.on(weights="uniform") | {"algorithm": POSTPONED["fzoos"]["algorithm"]}
 for name, sections in OWN_FILES.items():
     POSTPONED[f"files of {name}"] = {"topology": node_cases.RING, "schedule": {"horizon": 16}} | sections
 OTHERS = {
