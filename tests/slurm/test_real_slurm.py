@@ -145,7 +145,7 @@ SCRIPT = """
 import argparse, json, time
 import fedsim, hook
 
-args = argparse.Namespace(shift=1.5, started=time.time())
+args = argparse.Namespace(shift=1.5, started=time.ctime())
 
 def value(node, x):
     return (x - node - vars(args)["shift"]).square().sum()
@@ -154,7 +154,7 @@ fedsim.run(json.load(open("run.yaml")), problem=fedsim.Formula(value, 4, {"x": 2
 """
 
 
-def test_a_requeued_script_with_a_time_in_its_arguments_continues():
+def test_a_requeued_script_with_a_time_stamp_in_its_arguments_continues():
     """It keeps its folder, and gets no note. The digest is that of a plain run."""
     Path("script.py").write_text(SCRIPT)
     batch_script = (LAUNCH / "slurm-srun.sh").read_text()
