@@ -26,6 +26,8 @@ from fedsim.scenario.schema import FILE as SCHEMA
 from fedsim.scenario.sections import CLASS_BY_SECTION
 
 LONGER = {"schedule.horizon": 6}
+# As objects, these keep the value of their constant and not its code. Another spelling of it is then no change.
+KINDS_THAT_KEEP_VALUES = ("loss with facts", "program", "step with options")
 ONE_CELL = {"schedule.horizon": [4]}
 SEARCH = {"baselines": [], "select": {"metric": "loss", "trials": 3, "seeds": [100], "curves": False}}
 
@@ -123,6 +125,9 @@ class Events:
     def accepted_edit(self):
         self.interrupt()
         self.project.constant = "({} + 0 * abs(1))"
+        if self.name in KINDS_THAT_KEEP_VALUES and "object" in self.project.form:
+            self.assert_result(self.resumed())
+            return
         with pytest.raises(fedsim.InputError, match="accept_changes=True"):
             self.resumed()
         result = self.resumed(accept_changes=True)
