@@ -76,12 +76,13 @@ class Units:
         is_regression = data.task == "regression"
         measured = {**numeric, data.label or UNNAMED_TARGET: width} if is_regression else numeric
         sizes = model.tensor_sizes if is_network else [problem.dim]
+        network_curvature = 2.0 if is_regression else 0.5
         rule = Rule(
             noise,
             factor,
             problem.dim,
             squared_norm=1 + len(numeric) + len(data.one_hot),
-            curvature=(2.0 if is_regression else 0.5) if is_network else model._curvature_bound,
+            curvature=network_curvature if is_network else model._curvature_bound,
             penalty=model.l2 if is_network else model._penalty_curvature,
             depth=2 if len(sizes) > 2 else 1,
             is_regression=is_regression,
