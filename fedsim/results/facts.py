@@ -176,8 +176,6 @@ class RunFacts(_FileFacts, total=False):
     """the metric of its study's question, which every row has"""
     budget: dict[str, float]
     """the cost at which its study compares"""
-    compared: str
-    """the metric of its study's question"""
     curves: str
     """the metrics that a tuning run records before its end"""
     lacks_curve: bool
