@@ -33,7 +33,9 @@ def sharing_optima() -> Iterator[None]:
 
 def shared_optimum(problem: Problem, key: str) -> torch.Tensor | None:
     """Return the optimum of a problem. If another process is computing the one with this `key`, wait for it."""
-    if key and (folder := os.environ.get(FOLDER_VARIABLE)):
+    folder = os.environ.get(FOLDER_VARIABLE, "")
+    # An executor's worker may outlive the study whose variable it has inherited. The lock would restore that folder.
+    if key and os.path.isdir(folder):
         file = Path(folder, hashlib.sha256(key.encode()).hexdigest())
         with suppress(OSError), FileLock(file.with_suffix(".lock")):
             if file.exists():

@@ -1,6 +1,7 @@
 """By default, a large problem reads all its records in few rows, and computes no slow optimum."""
 
 import math
+import os
 
 import numpy as np
 import pandas as pd
@@ -15,7 +16,7 @@ import fedsim
 from fedsim.problems.analytic.least_squares import LeastSquares
 from fedsim.results.migrations import with_defaults_of
 from fedsim.runtime.observing import metric_times, metrics
-from fedsim.runtime.shared_optima import shared_optimum, sharing_optima
+from fedsim.runtime.shared_optima import FOLDER_VARIABLE, shared_optimum, sharing_optima
 
 pytestmark = pytest.mark.slow
 
@@ -124,6 +125,18 @@ def test_the_processes_of_a_study_share_an_optimum(monkeypatch):
     with sharing_optima():
         shared_optimum(problem, "a")
     assert len(calls) == 3
+
+
+def test_a_worker_that_outlives_its_study_keeps_no_optimum(monkeypatch):
+    """An executor's process has inherited the variable of the first study, and the user then changes the data."""
+    with sharing_optima():
+        folder = os.environ[FOLDER_VARIABLE]
+    monkeypatch.setenv(FOLDER_VARIABLE, folder)
+    problem = object.__new__(LeastSquares)
+    for value in 1.0, 2.0:
+        monkeypatch.setattr(LeastSquares, "optimum", lambda _, value=value: torch.tensor([value]))
+        assert shared_optimum(problem, "a").item() == value
+    assert not os.path.exists(folder)
 
 
 def test_the_workers_of_a_sweep_use_the_optimum_of_their_own_problem():
