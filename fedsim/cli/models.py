@@ -106,8 +106,8 @@ def export(
 
 def _export_guarantee(run: Result, file: Path) -> None:
     from fedsim.results.folder import to_json
+    from fedsim.results.privacy_total import total_around
     from fedsim.results.protected import covered_facts
-    from fedsim.study.privacy_total import total_around
 
     with writing(file):
         file.unlink(missing_ok=True)  # That of an earlier export would not belong to the new model.

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fedsim.errors import InputError
 from fedsim.privacy.statement import in_plain_words, statement
 from fedsim.report import runs, sources
 from fedsim.report.parts import Table, text_of
 from fedsim.results.preparation_file import read_fitted
+from fedsim.results.privacy_total import total_around
 from fedsim.results.protected import covered_facts, covered_settings
-
-if TYPE_CHECKING:
-    from fedsim.results.result import Result, StudyResult
+from fedsim.results.result import Result, StudyResult
 
 MOST_PARAMETERS = 200  # of a model whose numbers the page lists
 
@@ -30,8 +29,8 @@ def contents(result: Result | StudyResult) -> dict[str, Any]:
         "Settings": runs.settings({name: covered_settings(run) for name, run in first_runs.items()}),
     }
     name = result.facts.get("name") or result.folder.name
-    explanation = in_plain_words(result.facts)
-    return {"name": name, "statement": statement(result.facts), "explanation": explanation, "sections": sections}
+    lines = statement(result.facts, total_around(result) if isinstance(result, Result) else None)
+    return {"name": name, "statement": lines, "explanation": in_plain_words(result.facts), "sections": sections}
 
 
 def _model(run: Result) -> dict[str, Any]:

@@ -1,6 +1,7 @@
 """All that a protecting run publishes is covered: its accuracy, the total of its study, and its exported tensors."""
 
 import json
+import re
 from pathlib import Path
 from unittest import mock
 
@@ -172,6 +173,16 @@ def test_the_total_counts_the_accuracies(has_one_split):
     assert exported(study.runs[0].folder)["study"]["epsilon"] == pytest.approx(expected, abs=0.01)
 
 
+def test_the_page_of_one_seed_states_the_total_of_its_study():
+    """Three releases with the deviation s compose to one with s / sqrt(3)."""
+    study = fedsim.run(scenario() | PLAIN | {"seeds": 3})
+    page = write(study.runs[0].folder).read_text(encoding="utf-8")
+    stated = re.search(r"its study: \(([\d.]+), 1e-06\)-DP for all 3 private runs", page)
+    assert float(stated[1]) == pytest.approx(
+        epsilon_of([GaussianDpEvent(get_sigma_gaussian(1, 1e-6) / 3**0.5)]), abs=0.01
+    )
+
+
 @pytest.mark.slow
 def test_an_export_states_the_total_with_other_deltas_the_weakest_trust_and_the_plain_runs():
     run = scenario(privacy={"trust": "local"}) | PLAIN | {"sweep": {"algorithm.eta": [0.1, 0.5]}}
@@ -245,7 +256,7 @@ def test_an_export_only_takes_the_trained_vector_from_the_run(node):
 def test_a_local_buffer_that_training_changes_is_refused():
     model = torch.nn.Sequential(torch.nn.BatchNorm1d(3, affine=False), torch.nn.Linear(3, 2))
     run = by_users(model, local=["BatchNorm1d"])
-    with pytest.raises(fedsim.InputError, match=r"buffers of the model .* privacy\.secure_noise: false"):
+    with pytest.raises(fedsim.InputError, match=r"(?s)buffers of the model .* privacy\.secure_noise: false"):
         fedsim.run(run)
     assert fedsim.run(run, privacy=run["privacy"] | {"secure_noise": False}).status == "finished"
 

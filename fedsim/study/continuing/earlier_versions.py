@@ -17,11 +17,9 @@ from pathlib import Path
 from fedsim import __version__
 from fedsim.errors import InputError, shell_word
 from fedsim.results.facts import has_started, version_of
-from fedsim.results.result import STUDY, TUNING, StudyResult
+from fedsim.results.result import EARLIER, STUDY, TUNING, StudyResult
 from fedsim.results.trials import TABLE
 from fedsim.study.plan import say
-
-PREFIX = "earlier-"
 
 
 def other_version(study: StudyResult, reused: Container[str] = ()) -> str | None:
@@ -58,7 +56,7 @@ def keep_earlier_study(root: Path, reused: Container[str]) -> bool:
     if version is None:
         return False
 
-    name = PREFIX + re.sub(r"[^\w.+-]", "_", version)
+    name = EARLIER + re.sub(r"[^\w.+-]", "_", version)
     places = chain([root / name], (root / f"{name}-{number}" for number in count(2)))
     # A command that was killed may have made the copy already.
     copy = next(place for place in places if not place.exists() or _has_same_study(place, root))

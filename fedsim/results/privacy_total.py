@@ -10,8 +10,7 @@ from fedsim.errors import InputError
 from fedsim.privacy.joint_spending import composed
 from fedsim.privacy.ledger import FILE as LEDGER
 from fedsim.results.folder import RunFolder
-from fedsim.results.result import STUDY, Result, StudyResult
-from fedsim.study.continuing.earlier_versions import PREFIX as EARLIER
+from fedsim.results.result import EARLIER, STUDY, Result, StudyResult
 
 
 def privacy_total(root: Path, listed: Sequence[Path]) -> dict[str, Any] | None:
