@@ -85,7 +85,7 @@ def test_check_and_audit_refuse_statistics_of_arrays():
         "privacy": {"epsilon": 1, "delta": 1e-5},
         "schedule": {"horizon": 2},
     }
-    with pytest.raises(fedsim.InputError, match=r"through data\.normalise"):
+    with pytest.raises(fedsim.InputError, match=r"Cause: data\.normalise"):
         fedsim.check(scenario)
     assert "epsilon does not cover data.normalise" in audit(prepared_run(scenario), trials=50).broken
 

@@ -275,7 +275,7 @@ def test_one_command_turns_a_raw_table_into_a_protected_model(variants):
     ],
 )
 def test_a_selection_is_refused_before_any_run(study):
-    with pytest.raises(fedsim.InputError, match=r"through select, .* set privacy\.secure_noise: false"):
+    with pytest.raises(fedsim.InputError, match=r"(?s)Cause: select, .* set privacy\.secure_noise: false"):
         fedsim.run(RUN | study | {"algorithm": {"kind": "dp_gd", "clip_grad": 1.0}}, folder="out")
     assert not list(Path().rglob("ledger.jsonl"))
 

@@ -133,7 +133,7 @@ def test_a_protecting_run_asks_for_public_values_and_then_has_the_problem_of_its
         return {"kind": "linear", "loss": loss, "l2": 0.1, "data": (X, Y, data)}
 
     private = {"algorithm": {"kind": "dp_gd", "eta": 0.1, "clip_grad": 1}, "privacy": PRIVACY}
-    with pytest.raises(fedsim.InputError, match=r"data\.ranges.*data\.normalise: none.*problem\.loss\.delta"):
+    with pytest.raises(fedsim.InputError, match=r"(?s)data\.ranges.*data\.normalise: none.*problem\.loss\.delta"):
         fedsim.run(scenario(huber("huber"), **private))
     for data in {"normalise": "none"}, {"ranges": {"a": [-4, 4], "b": [-4, 4]}}:
         problem = huber({"kind": "huber", "delta": 2}, **data)
