@@ -21,7 +21,7 @@ from fedsim.errors import InputError
 from fedsim.results.compare import signed_rank
 from fedsim.results.comparison.choices import question_of
 from fedsim.results.comparison.curves import quartiles, reaching_row
-from fedsim.results.comparison.tables import latex, markdown, written
+from fedsim.results.comparison.tables import has_ranking, latex, markdown, written
 
 
 def test_costs_to_a_value_are_medians_and_quartiles_of_what_was_paid(tmp_path):
@@ -371,3 +371,6 @@ def test_seeds_that_change_nothing_are_told(tmp_path):
     runs += [("drawn", seed, [3, 2, 1], {"digest": f"{seed}"}) for seed in range(3)]
     notes = fedsim.compare(study(tmp_path / "s", runs)).attrs["notes"]
     assert notes == ["still: its 3 seeds gave identical runs, since nothing in them is random"]
+    ranking = fedsim.compare(tmp_path / "s", to="loss=1.5", columns=["bytes"])
+    assert has_ranking(ranking)
+    assert "still: its 3 seeds gave identical runs" in latex(ranking)
