@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fedsim.errors import InputError, shell_word
 from fedsim.results.comparison.choices import stated_question
@@ -16,9 +16,6 @@ from fedsim.results.ownership import (
 from fedsim.results.result import Result, load
 from fedsim.results.saved_scenarios import changed_scenario, load_again, needs_script
 from fedsim.scenario.load import Study
-
-if TYPE_CHECKING:
-    pass
 
 
 def same_study(folder: Path, short: bool) -> Study:
