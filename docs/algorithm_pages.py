@@ -25,6 +25,7 @@ from tables import (
     without_repetitions,
 )
 
+from fedsim.algorithms.on_tables import OnTables
 from fedsim.algorithms.private import PrivateAlgorithm
 from fedsim.cli.keys import Key, keys_of_section, text_of
 from fedsim.components import registry
@@ -33,6 +34,8 @@ from fedsim.report.sources import MEANING as PROVENANCE
 
 ROOT = Path(__file__).parent.parent
 BLOCK = re.compile(r"(?:^    .*\n?)+", re.MULTILINE)
+# A paragraph that only refers to the options of another method. The page lists these options itself.
+AS_IN_OTHER = re.compile(r"^The (other )?options? (`\w+`,? |and )*(works? as in|are those of) `\w+`\.\n\n", re.M)
 NETWORKS = """## Networks without a server
 
 - **graph:** whether the method needs an undirected graph, or also supports directed graphs.
@@ -59,6 +62,8 @@ GROUPS = {
 }
 COMMON = """Many [algorithms](../algorithms/README.md) have the keys on this page. The page of each algorithm
 describes its other keys."""
+ON_TABLES = """On a table, a linear model or a perceptron needs none of the required keys. fedsim
+[derives them](../reference/privacy.md#keys-from-public-numbers), unless you set a step size."""
 # Number of algorithms from which on a key is described on the page of common keys.
 MANY = 4
 
@@ -67,13 +72,14 @@ def page(kind: str) -> str:
     """Return the page of one algorithm."""
     cls = registry.find("algorithm", kind, ROOT)
     start, _, rest = text_with_formulas(kind, cls).partition("\n\n")
-    # Baselines have a description instead of a paper, which starts with a small letter.
-    source = cls.paper if cls.paper[0].islower() else f"{cls.paper} ({PROVENANCE[cls.provenance]})"
+    # Baselines have a description instead of a paper, which starts with a small letter. The docstring cites a paper.
+    source = cls.paper if cls.paper[0].islower() else PROVENANCE[cls.provenance]
     lines = [f"# {kind}", "", start, "", f"`algorithm: {{kind: {kind}}}` · {source}", ""]
-    lines += [rest, ""]
+    lines += [AS_IN_OTHER.sub("", rest), ""]
     if example := cleandoc(cls.__doc__ or "").partition("\nExample:\n")[2]:
         lines += ["## Example", "", "```pycon", dedent(example), "```", ""]
     lines += ["## Parameters", ""]
+    lines += [ON_TABLES, ""] if issubclass(cls, OnTables) and cls._keys_on_tables() else []
     common = [key for key in _keys(kind) if key in common_keys()]
     own, as_in_other = _own_keys()[kind]
     with_sections = {key.name for key in own if _accepts_same_sections(cls, key.name)}
@@ -137,16 +143,16 @@ def index() -> str:
     traits = {kind: cls.traits.columns() for kind, cls in classes.items() if cls.traits}
     heads = next(iter(traits.values()))
     start = (
-        f"fedsim contains {len(classes)} methods. Each one has a page with its formulas, its parameters, and the "
-        "differences from the paper. [The suite](../suite/README.md) compares tuned methods."
+        f"fedsim contains {len(classes)} methods. Each one has a page with its formulas, its parameters, its paper "
+        "and the differences from it. [The suite](../suite/README.md) compares tuned methods."
     )
     lines = ["# Algorithms", "", start, "", NETWORKS, "", row("kind", *heads), "|---" * (len(heads) + 1) + "|"]
     lines += [row(f"[{kind}]({kind}.md)", *cells.values()) for kind, cells in traits.items()]
     for title, text in GROUPS.items():
-        lines += ["", f"## {title}", "", text, "", row("kind", "description", "paper"), "|---|---|---|"]
+        lines += ["", f"## {title}", "", text, "", row("kind", "description"), "|---|---|"]
         for kind, cls in classes.items():
             if kind not in traits and _group_of(kind, cls) == title:
-                lines.append(row(f"[{kind}]({kind}.md)", summary(cls), cls.paper))
+                lines.append(row(f"[{kind}]({kind}.md)", summary(cls)))
     return "\n".join([*lines, ""])
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import Counter
 from dataclasses import replace
 from inspect import getdoc, getsource, signature
 from itertools import pairwise
@@ -36,8 +37,8 @@ node, the keys {keys} accept the following sections."""
 COLUMNS = """fedsim records these columns. Counts are cumulative, and summed over all nodes. Every count is also
 available per node, for example as `gradients_per_node`.
 
-You can end a run when a column reaches a value. The last column of the table has the name for the section `stop`, as in
-`stop: {gradients: 1000}`.
+You can end a run when a column reaches a value, as in `stop: {{gradients: 1000}}`. There, {renamed}.
+The columns {without_stop} cannot end a run.
 
 The page on [scores](scores.md) defines further combinations of a model, held-out records and a
 score, such as `own_test_f1`, and summaries over the nodes, such as `node_test_accuracy.worst`."""
@@ -85,6 +86,10 @@ COMMON = {
     ("robust", "bad"): "Byzantine clients",
 }
 LEAST = 6
+# Number of kinds from which on a page begins with a table of all of them. A shorter page is its own overview.
+MANY_KINDS = 15
+# Number of commands from which on an option is described once, before all commands.
+MANY_COMMANDS = 3
 FACTS = """`result.facts` has the content of a run's `run.json`, or of a study's `study.json`. A key is absent if it does not
 apply, or is not known yet. The files store numbers that are not finite as the texts `inf`, `-inf` and `nan`."""
 TABLES_OF_FACTS = {
@@ -153,23 +158,26 @@ def kinds_page(section: str) -> str:
     }
     if section == "model":
         special |= {kind: _layer_keys(kind) for kind in ("softmax", "mlp")}
-    described = [kind for kind, cls in documented.items() if special[kind] or text_of(cls).count("\n\n")]
-    lines = [f"# {title}", "", introduction, "", row("kind", "description"), "|---|---|"]
-    for kind, cls in documented.items():
-        lines.append(row(f"[`{kind}`](#{slug(kind)})" if kind in described else f"`{kind}`", summary(cls)))
-    lines.append("")
-    headings = []
+    lines = [f"# {title}", "", introduction, ""]
+    described = list(documented)
+    if len(documented) >= MANY_KINDS:
+        described = [kind for kind, cls in documented.items() if special[kind] or text_of(cls).count("\n\n")]
+        lines += [row("kind", "description"), "|---|---|"]
+        for kind, cls in documented.items():
+            lines.append(row(f"[`{kind}`](#{slug(kind)})" if kind in described else f"`{kind}`", summary(cls)))
+        lines.append("")
+    kinds_by_heading = {}
     for group in common:
         everywhere = len(group.kinds) == len(classes)
         heading = "Common keys" if everywhere else COMMON[section, group.keys[0].name]
-        headings.append(heading)
+        kinds_by_heading[heading] = () if everywhere else group.kinds
         lines += [f"## {heading}", ""]
         lines += ["All kinds have these keys." if everywhere else f"{_listed(list(group.kinds))} have these keys.", ""]
         lines += table(group.keys)
     for kind, (own, as_in_other) in without_repetitions({kind: special[kind] for kind in described}, "#{}").items():
         lines += [f"## {kind}", "", text_of(documented[kind]), ""]
-        links = [f"[{h}](#{slug(h)})" for h, group in zip(headings, common, strict=True) if kind in group.kinds]
-        lines += table(own) if own or not (links or as_in_other) else []
+        links = [f"[{h}](#{slug(h)})" for h, kinds in kinds_by_heading.items() if kind in kinds]
+        lines += table(own) if own else []
         lines += as_in_other
         lines += [f"{'More keys' if special[kind] else 'Keys'}: {' and '.join(links)}.", ""] if links else []
     return "\n".join(lines)
@@ -210,10 +218,11 @@ def _arguments(kind: str, model: Any) -> type:
 
 def columns_page() -> str:
     """Return the reference of all recorded columns."""
-    lines = ["# Columns and metrics", "", COLUMNS, "", row("column", "meaning", "`stop`"), "|---|---|---|"]
-    for column in TABLE:
-        meaning = column.meaning or column.label
-        lines.append(row(f"`{column.name}`", meaning, f"`{column.stop}`" if column.stop else ""))
+    renamed = [f"`{column.name}` is called `{column.stop}`" for column in TABLE if column.stop not in ("", column.name)]
+    without_stop = [column.name for column in TABLE if not column.stop]
+    introduction = COLUMNS.format(renamed=", and ".join(renamed), without_stop=_listed(without_stop))
+    lines = ["# Columns and metrics", "", introduction, "", row("column", "meaning"), "|---|---|"]
+    lines += [row(f"`{column.name}`", column.meaning or column.label) for column in TABLE]
     return "\n".join([*lines, ""])
 
 
@@ -227,15 +236,30 @@ def command_line_page() -> str:
     command = typer.main.get_command(app)
     with typer.Context(command, info_name="fedsim") as context:
         text = get_docs_for_click(obj=command, ctx=context, name="fedsim")
-    for name, subcommand in command.commands.items():
+    for name, subcommand in (command.commands | command.commands["data"].commands).items():
         # typer cuts the descriptions in this list after some words. Show the whole first sentence.
         sentence = " ".join(subcommand.help.split()).partition(". ")[0].removesuffix(".")
-        line = f"* [`{name}`](#fedsim-{name}): {sentence}."
+        anchor = name if name in command.commands else f"data-{name}"
+        line = f"* [`{name}`](#fedsim-{anchor}): {sentence}."
         text = re.sub(rf"^\* `{name}`: .*$", lambda _, line=line: line, text, flags=re.MULTILINE)
     # Every command has `--help`, so only the first list names it.
     first, option, rest = text.partition("* `--help`: Show this message and exit.\n")
     text = first + option + rest.replace(option, "").replace("**Options**:\n\n\n", "")
-    return f"# Command line\n\n{text.partition(chr(10))[2].strip()}\n"
+    return f"# Command line\n\n{_with_common_options(text).partition(chr(10))[2].strip()}\n"
+
+
+def _with_common_options(text: str) -> str:
+    """Return typer's page, in which options that many commands have are described once, and only named afterwards."""
+    counts = Counter(re.findall(r"^\* `--.*\n", text, re.MULTILINE))
+    common = {line: line.split("`")[1].split()[0] for line, count in counts.items() if count >= MANY_COMMANDS}
+    start, *sections = re.split(r"^(?=## )", text, flags=re.MULTILINE)
+    pieces = [start, "## Common options\n\n", *common, "\n"]
+    for section in sections:
+        lines = section.splitlines(keepends=True)
+        names = ", ".join(f"`{common[line]}`" for line in lines if line in common)
+        pieces.append("".join(line for line in lines if line not in common).replace("**Options**:\n\n\n", ""))
+        pieces.append(f"[Common options](#common-options): {names}.\n\n" if names else "")
+    return "".join(pieces)
 
 
 def facts_page() -> str:
