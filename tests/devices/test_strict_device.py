@@ -26,6 +26,7 @@ IN_THREE_PROCESSES = (
     "dsgd-chebyshev",
     "dsgd-noise",
     "moe-capacity",
+    "dp_gd-dropout",
     "slow",
 )
 needs_far = pytest.mark.skipif(SETUP is None, reason="torch can imitate a device since version 2.9")
