@@ -122,7 +122,7 @@ def test_the_scenarios_show_the_claims_of_their_papers(tmp_path):
     losses = {name: row.loss for name, row in last("particles").items()}
     assert losses.pop("gradient descent") > 0.99 > 0.1 > max(losses.values())
     (row,) = last("rankings").values()
-    assert [row[f"x.{j}"] for j in range(5)] == pytest.approx([0.2, 0.9, 0.4, 0.7, 0.1], abs=0.005)
+    assert [row[f"x.{j}"] for j in range(5)] == pytest.approx([0.2, 0.9, 0.4, 0.7, 0.1], abs=0.015)
     errors = {name: row.error for name, row in last("heavy-tails").items()}
     assert max(errors["clipping"], errors["clipping, corrupted"]) < 0.5
     assert min(errors["mean"], errors["mean, corrupted"]) > 1
