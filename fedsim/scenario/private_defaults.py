@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.components import registry
+from fedsim.scenario.budget import is_open_ended
 from fedsim.scenario.defaults import table_defaults
 from fedsim.scenario.learning_rate import algorithm_class
 from fedsim.scenario.overrides import with_values
 from fedsim.scenario.provided_objects import Provided
-from fedsim.scenario.selection import SPACED_COSTS
 from fedsim.scenario.validate import ValidationErrors
 from fedsim.system.authors import is_of_fedsim
 
@@ -87,4 +87,4 @@ def _lacks_end(sections: Mapping[str, Any]) -> bool:
     """Return whether a run has neither a horizon nor a limit of a cost. Invalid sections are reported elsewhere."""
     schedule, stop = sections.get("schedule") or {}, sections.get("stop") or {}
     are_valid = isinstance(schedule, Mapping) and isinstance(stop, Mapping)
-    return are_valid and schedule.get("horizon") is None and not any(cost in SPACED_COSTS for cost in stop)
+    return are_valid and is_open_ended({"schedule": schedule, "stop": stop})
