@@ -305,8 +305,6 @@ class SyntheticLasso(Source):
     Node i has eight records with six features, `a_r[c] = sin(1 + 7 i + 3 r + 2 c (r + 1)) / sqrt(2)`. The targets are
     `<a_r, t_i> + 0.1 cos(r + i) / sqrt(2)`. The sparse model `t_i` differs between nodes: it is 1.5 at c = 0 and 3,
     `0.5 i` at c = 1, and 0 elsewhere. With the factor `1/sqrt(2)`, the least-squares loss is `||A_i x - b_i||^2 / 16`.
-    With five nodes and `composite: {kind: l1, weight: 0.05}`, this is the golden problem G1 of the DProxSGT
-    specification.
     """
 
     _is_public: ClassVar[bool] = True

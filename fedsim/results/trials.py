@@ -1,6 +1,7 @@
 """The table that stands in for the folders of a study's short tuning runs, its trials.
 
 Every line is a JSON object with the `name`, `facts`, `scenario`, `files` and `metrics` of a trial, and with a hash.
+Files are in Base64, and each metric is a list, in which `inf`, `-inf` and `nan` are texts, and a missing value is null.
 Lines are only appended, and the last intact one of a name is valid. So a killed process loses at most one line.
 """
 

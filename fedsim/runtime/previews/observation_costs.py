@@ -54,7 +54,7 @@ def observation_lines(costs: dict[str, Any], forecast: dict[str, Any]) -> list[s
     if not interval_seconds:
         return []
     return [
-        f"  real job   an observation that is not postponed adds at least {costs['seconds']:.3g} s,"
+        f"  real job   an observation for which all processes meet adds at least {costs['seconds']:.3g} s,"
         f" or {100 * costs['seconds'] / interval_seconds:,.0f} % with record.every: {costs['every']:g}"
     ]
 
