@@ -351,7 +351,7 @@ function drawCurves() {
 
 // Returns the nodes of a text in which no line breaks inside a word, as at the sign in 1e-6.
 const unbroken = (text) =>
-  text.split(/( )/).map((word) => (word.trim() ? make("span", { className: "word" }, word) : word));
+  text.split(/([ \n])/).map((word) => (word.trim() ? make("span", { className: "word" }, word) : word));
 
 // Saves the table with all digits. An apostrophe keeps a spreadsheet from reading a text as a formula.
 function saveTable([, ...columns], variants) {
@@ -533,7 +533,7 @@ function drawGraphs() {
     // Runs have their frames at different moments, and some end earlier.
     const when = moment === graph.clock[k] ? "" : ` (${graph.unit}\u00a0${clockText(graph.clock[k])})`;
     graph.facts.textContent = `mean error ${errorText(mean)}, ${number(graph.spent[k])} ${graph.cost}${when}`;
-    graph.extremes.textContent = extremesText(graph, frames[place]);
+    graph.extremes.replaceChildren(...unbroken(extremesText(graph, frames[place])));
     paint(graph, frames[place], (error) => heat((error - low) / (high - low)), most, isEven);
   });
   const distinct = (name) => [...new Set(state.graphs.map((graph) => graph[name]))].join(" or ");
