@@ -2,8 +2,8 @@
 name: quickstart
 claim: >-
   DADAO, an asynchronous method, trains a logistic regression on a geometric graph of 50 nodes. SDP-optimal gossip
-  rates reach a squared distance of 1e-10 with 59 % fewer communications than uniform rates, and with 34 % fewer than
-  rates from the degrees, which need no solver. They take 8 % and 7 % more gradients. All parameters come from theory,
+  rates reach a squared distance of 1e-10 with 60 % fewer communications than uniform rates, and with 35 % fewer than
+  rates from the degrees, which need no solver. They take 5 % and 6 % more gradients. All parameters come from theory,
   without tuning.
 seed: 0
 topology: {file: geometric-50.yaml}
