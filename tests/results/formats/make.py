@@ -3,6 +3,7 @@
 Run it with the code of a released version, and add the new `tests/results/formats/VERSION.tar.xz`. Later versions must
 open, compare, plot and resume these folders. `expected.json` holds the last row of metrics of the same runs without an
 interruption, and `predictions.json` the probabilities that the runs in `fitted` give to the rows of `data/3.csv`.
+`coefficients.json` has those of the run `redundant`, and `guarantee.json` the covered facts of the run `protected`.
 """
 
 import json
@@ -17,7 +18,8 @@ from pathlib import Path
 
 import fedsim
 from fedsim.errors import Stopped
-from fedsim.results.folder import write_facts
+from fedsim.results.folder import to_json, write_facts
+from fedsim.results.protected import covered_facts
 
 RIDGE = {"kind": "ridge", "l2": 0.5, "data": {"kind": "synthetic_regression", "samples": 12, "dim": 4}}
 CLASSES = {"kind": "synthetic_classification", "samples": 12, "dim": 4, "classes": 3}
@@ -27,6 +29,14 @@ SITES = {"kind": "csv", "file": "data/{node}.csv", "label": "y", "missing": "mea
 LOCAL_STEPS = {"local_steps": 2, "batch": {"size": 4}, "optimiser": {"kind": "sgd", "step": 0.05}}
 # Messages are still on their way when the run is interrupted.
 UNEQUAL = {"compute": {"gradient_seconds": 0.1, "speed": [1, 2, 0.5, 1, 1]}, "links": {"upload": 1, "latency": 0.2}}
+RANGED = {"file": "data/{node}.csv", "label": "y", "ranges": {"x": [-5, 5], "ward": ["10", "20"], "y": ["no", "yes"]}}
+GUARANTEE = {"epsilon": 8, "delta": 1e-5}
+PRIVATE = {
+    "topology": {"kind": "server", "n": 7},
+    "problem": {"kind": "logistic", "data": {**RANGED, "held_out": 0.25}},
+    "algorithm": {"kind": "diff2_gd"},
+    "schedule": {"horizon": 12},
+}
 RUNS = {
     "rounds": {
         "topology": {"kind": "ring", "n": 5},
@@ -93,6 +103,10 @@ RUNS = {
         "algorithm": {"kind": "scaffold", "participants": 4, **LOCAL_STEPS},
         "schedule": {"horizon": 12},
     },
+    # Its checkpoints have the tests of convergence.
+    "converging": {"topology": {"kind": "ring", "n": 5}, "problem": RIDGE, "algorithm": {"kind": "dproxsgt"}},
+    # Its state has the noisy means and deviations of the columns.
+    "standardised": {**PRIVATE, "privacy": {**GUARANTEE, "secure_noise": False}},
 }
 # These runs finish, so their folders have the categories and moments of the tables.
 SCALED = {**SITES, "normalise": "columns"}
@@ -100,6 +114,8 @@ FITTED = {
     "linear": {"kind": "logistic", "l2": 0.1, "data": {**SCALED, "bias": True}},
     "network": {**NETWORK, "data": SCALED},
 }
+# Its preparation has the linear relation between the categories and the intercept.
+REDUNDANT = {"kind": "least_squares", "data": {**SITES, "label": "x"}}
 COMMON = {"record": {"every": 2}, "checkpoint": {"every": 5}}
 STUDY = {
     **RUNS["rounds"],
@@ -178,6 +194,12 @@ def main(root: Path) -> None:
         with _beside(data, folder):
             result = fedsim.run({"name": name, **RUNS["sites"], "problem": problem}, folder=folder)
             predictions[name] = result.predict_proba("data/3.csv").to_dict("list")
+    with _beside(data, root / "redundant"):
+        result = fedsim.run({"name": "redundant", **RUNS["sites"], "problem": REDUNDANT}, folder=root / "redundant")
+        (root / "coefficients.json").write_text(result.coefficients().to_json(double_precision=15))
+    with _beside(data, root / "protected"):
+        result = fedsim.run({"name": "protected", **PRIVATE, "privacy": GUARANTEE}, folder=root / "protected")
+        (root / "guarantee.json").write_text(to_json(covered_facts(result)))
     _kill_in_the_middle(root / "killed")
     fedsim.run(STUDY, folder=root / "study")
     fedsim.sweep(SWEEP, folder=root / "sweep")
