@@ -239,7 +239,8 @@ def cases() -> Iterator[Case]:
         ("low_precision", {}),
     ):
         yield Case(f"cdproxsgt {name}", softmax, compressed | {"compress": {"kind": name, **keys}}, axes=widths)
-    yield Case("cdproxsgt channel drops", softmax, compressed, {"channel": {"drop": 0.1}}, axes=on_graphs)
+    # A lost change stays in the receiver's copy, so a long run diverges.
+    yield Case("cdproxsgt channel drops", softmax, compressed, {"channel": {"drop": 0.1}}, axes=("nodes", "edges"))
 
     surrogate = {"features": 200, "window": 30, "feature_window": 60, "local_steps": 3, "server_active": 10}
     few, axes = Size(4, dim=10), ("nodes", "parameters", "rounds")
