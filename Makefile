@@ -1,5 +1,5 @@
 # Everything a newcomer needs: `make quickstart`, `make test`.
-# cvxpy's solver OSQP and the pinned torch have no wheels for a later Python. PYTHON=... selects an interpreter.
+# osqp, qdldl and dm-tree have no wheels for a later Python. PYTHON=... selects an interpreter.
 VERSION := $(shell cat .python-version)
 PYTHONS := $(if $(PYTHON),'$(PYTHON)',python$(VERSION) python3)
 IS_SUPPORTED := -c 'import ensurepip, sys; sys.exit(not sys.version.startswith("$(VERSION)."))' >/dev/null 2>&1
