@@ -368,5 +368,6 @@ def test_written_out_gradients_of_linear_layers_are_those_of_autograd(hidden, ac
     weights[1, 6:] = 0
     found = rows._gradient(x, places, weights)
     rows._dense = None
-    assert torch.allclose(found, rows._gradient(x, places, weights), rtol=0, atol=16 * torch.finfo(x.dtype).eps)
-    assert torch.equal(found[2:4], written(x[2:4], places[2:4], weights[2:4]))
+    for compiled, vmapped in zip(found, rows._gradient(x, places, weights), strict=True):  # gradients and losses
+        assert torch.allclose(compiled, vmapped, rtol=0, atol=16 * torch.finfo(x.dtype).eps)
+    assert torch.equal(found[0][2:4], written(x[2:4], places[2:4], weights[2:4])[0])
