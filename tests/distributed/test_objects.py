@@ -5,9 +5,11 @@ from contextlib import nullcontext
 
 import networkx as nx
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from support.threads import in_ranks
+from torch.utils.data import Subset, TensorDataset
 
 import fedsim
 from fedsim.errors import RunError
@@ -57,28 +59,63 @@ def test_other_graphs_orders_weights_and_rates_are_errors(sections_of, words):
         in_ranks(2, lambda transport: refuse_disagreement(runs[transport.rank], transport))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("part", ["the records", "the initial model", None])
-def test_other_data_and_initial_models_get_a_warning(monkeypatch, tmp_path, capsys, part):
-    """A single other number suffices, and the job still finishes."""
+@pytest.fixture
+def job(monkeypatch, tmp_path):
+    """Return a function that runs `problem_of(rank)` on two ranks."""
     local = threading.local()
     in_turn = threading.Lock()
     monkeypatch.setattr(build, "_transport", lambda scenario: getattr(local, "transport", LocalTransport()))
     monkeypatch.setattr(JobAdvancer, "handling_signals", lambda self: nullcontext())
 
-    def of_rank(transport):
-        local.transport = transport
-        with in_turn:
-            torch.manual_seed(3)
-            model, features = torch.nn.Linear(3, 2), torch.randn(40, 3)
-            features[17, 1] += transport.rank * (part == "the records")
-            model.bias.data[1] += transport.rank * (part == "the initial model")
-            problem = fedsim.Network(model, (features, torch.arange(40) % 2))
-            prepared = build.prepare(load_study(SCENARIO | {"problem": problem}).runs[0])
-        return play(prepared, tmp_path)
+    def run(problem_of):
+        def of_rank(transport):
+            local.transport = transport
+            with in_turn:
+                torch.manual_seed(3)
+                prepared = build.prepare(load_study(SCENARIO | {"problem": problem_of(transport.rank)}).runs[0])
+            return play(prepared, tmp_path / "run")
 
-    result = in_ranks(2, of_rank)[0]
+        return in_ranks(2, of_rank)[0]
+
+    return run
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", [1, 0])
+def test_other_initial_models_get_a_warning(job, capsys, change):
+    """A single other number suffices, and the job still finishes."""
+
+    def problem_of(rank):
+        model = torch.nn.Linear(3, 2)
+        model.bias.data[1] += rank * change
+        return fedsim.Network(model, (torch.randn(40, 3), torch.arange(40) % 2))
+
+    result = job(problem_of)
     assert result.status == "finished"
     warnings = [note.partition(",")[0] for note in result.facts["notes"] if note.startswith("rank")]
-    assert warnings == ([f"rank 1 and rank 0 have different objects ({part})"] if part else [])
+    assert warnings == ["rank 1 and rank 0 have different objects (the initial model)"] * change
     assert capsys.readouterr().err.count("different objects") == len(warnings)
+
+
+X, Y = np.random.default_rng(0).normal(size=(40, 3)).astype(np.float32), np.arange(40) % 2
+FORMS = {
+    "arrays": lambda order: {"kind": "logistic", "data": (X[order], Y[order])},
+    "frame": lambda order: {"kind": "logistic", "data": (pd.DataFrame(X[order]).add_prefix("x"), Y[order])},
+    "partition": lambda order: {"kind": "logistic", "data": (X, Y), "partition": order.reshape(4, -1).tolist()},
+    "network": lambda order: fedsim.Network(torch.nn.Linear(3, 2), (X[order], Y[order])),
+    "subset": lambda order: fedsim.Network(
+        torch.nn.Linear(3, 2), Subset(TensorDataset(torch.tensor(X), torch.tensor(Y)), order.tolist())
+    ),
+    "clients": lambda order: fedsim.Network(
+        torch.nn.Linear(3, 2), clients=[(X[own], Y[own]) for own in order.reshape(4, -1)]
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", FORMS)
+def test_ranks_that_split_different_copies_of_the_records_are_refused_before_any_file(job, tmp_path, form):
+    with pytest.raises(fedsim.InputError, match=r"would count twice.*clients=function"):
+        job(lambda rank: FORMS[form](np.random.default_rng(rank).permutation(40)))
+    assert not (tmp_path / "run").exists()
+    assert job(lambda rank: FORMS[form](np.random.default_rng(0).permutation(40))).status == "finished"
