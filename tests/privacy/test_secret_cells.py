@@ -10,6 +10,9 @@ from support.runs import prepared_run
 import fedsim
 from fedsim.data.records import Data
 from fedsim.problems.held_out import records_of
+from fedsim.results.folder import write_facts
+from fedsim.results.saved_scenarios import load_scenario, stored_scenario
+from fedsim.runtime.build import prepare
 
 N = 12
 
@@ -127,3 +130,35 @@ def test_a_test_file_may_end_its_records_with_a_full_stop():
     Path("test.csv").write_text("x,y\n1,no.\n2,yes.\n")
     data = read(["1", "2"], {"x": [0, 10], "y": ["no", "yes"]}, labels=["no", "yes"], test_file="test.csv")
     assert data.held_out.labels.tolist() == [0, 1]
+
+
+def stored(scenario, **facts) -> str:
+    """Run a scenario, give its folder these facts of an earlier version, and return its `scenario.yaml`."""
+    write_facts(Path("old/run.json"), fedsim.run(scenario, folder="old").facts | facts)
+    return "old/scenario.yaml"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "facts", [{"format": 1}, {"format": 2, "scenario_format": 1, "kept_rules": ["literal_columns"]}]
+)
+def test_a_new_run_of_an_old_folder_reads_each_cell_by_itself_but_the_old_run_keeps_its_rules(facts):
+    """The old reading removes the full stop of the categories, unless a single cell has one."""
+    file = stored(run_on(["Dr", "Mr."], {"x": ["Dr.", "Mr."]}), **facts)
+    run_on(["Dr", "Mr"], {"x": ["Dr.", "Mr."]})
+    new = load_scenario(file).runs[0]
+    assert not records_of(prepare(new).problem).data.features[:, :2].any()
+    assert records_of(prepare(stored_scenario(fedsim.Result(Path("old")))).problem).data.features[:, :2].any()
+    # Each of these is harmless: it does not read records, or only acts in a step that a protecting run refuses.
+    assert set(new.rules.facts()["kept_rules"]) == {
+        *("allow_in_seed", "slow_optimum", "stretches_every_unit", "returns_last_point", "allows_ignored_weights"),
+        *("names_break_ties", "scales_rounding_errors", "amounts_are_categories", "ignores_category_type"),
+    }
+
+
+@pytest.mark.slow
+def test_a_stored_run_continues_without_its_blank_row():
+    scenario = run_on(["1", "2"], {"x": [0, 10]})
+    stored(scenario, format=2)
+    Path("t.csv").write_text(Path("t.csv").read_text() + ",\n")
+    assert prepare(stored_scenario(fedsim.Result(Path("old")))).problem.records.sum() == N

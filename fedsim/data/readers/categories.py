@@ -248,7 +248,7 @@ def _refuse_misread_numbers(key: str, levels: Sequence[str], codes: NDArray[np.i
     separators of thousands. `codes` has each record's index in `levels`, or -1 for a missing cell.
     """
     is_number = np.array([bool(NUMBER.fullmatch(level)) for level in levels], bool)
-    may_have_amounts = is_number.any() and not current_rules().literal_columns
+    may_have_amounts = is_number.any() and not current_rules().amounts_are_categories
     n_amounts = sum(bool(NEGATIVE_AMOUNT.fullmatch(level)) for level in levels) if may_have_amounts else 0
     are_mostly_numbers = is_number.sum() + n_amounts > len(levels) / 2
     if not are_mostly_numbers:
