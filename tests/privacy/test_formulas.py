@@ -145,9 +145,10 @@ def test_the_statement_names_who_is_trusted():
     facts["secure_noise"] = True
     assert statement({}) == []
     assert "but not from the server" in statement({"privacy": facts})[1]
-    assert "including the server" in statement({"privacy": facts | {"trust": "local"}})[1]
+    assert "including the server" in statement({"privacy": facts | {"trust": "secagg"}})[1]
+    assert "server" not in statement({"privacy": facts | {"trust": "local"}})[1]
     study = facts | {"runs": 3, "epsilon_of_private_runs": 4.0, "unprotected_runs": 1}
-    assert "no guarantee for the whole study" in statement({"privacy": study})[-1]
+    assert "no guarantee for the whole study" in statement({"privacy": study})[0]
 
 
 def test_the_statement_rounds_epsilon_up():
