@@ -177,6 +177,11 @@ def few(names: Iterable[str], most: int = 10) -> str:
     return ", ".join(shown)
 
 
+def counted(count: int, noun: str) -> str:
+    """Return a number with its noun, such as "1 run" or "2 runs"."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
 def quoted(value: object, most: int = 100) -> str:
     """Return the Python representation of a value for an error message. Long values are shortened."""
     text = repr(value)

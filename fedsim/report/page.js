@@ -232,6 +232,9 @@ function download(ending, href) {
   make("a", { download: `${data.name}${panel}${ending}`, href }).click();
 }
 
+// Breaks a long name into lines, between words if possible, so that a legend leaves room for its chart.
+const wrapped = (name) => (name.match(/\S.{0,27}(?=\s|$)|\S{1,28}/gu) ?? []).join("\n");
+
 // Saves a chart with its present zoom and a legend, in the size of a slide.
 async function saveFigure(id) {
   const { figure: shown, x, y, layers, keys, notes } = state.figures[id];
@@ -243,22 +246,27 @@ async function saveFigure(id) {
     const nowhere = { x: [Number.NaN], y: [Number.NaN], line_color: colour };
     const mark = figure.scatter({ ...nowhere, marker, fill_color: colour });
     const line = dash ? [figure.line({ ...nowhere, line_dash: dash, line_width: zoom * width })] : [];
-    return new Bokeh.LegendItem({ label: { value: name }, renderers: [...line, mark] });
+    return new Bokeh.LegendItem({ label: { value: wrapped(name) }, renderers: [...line, mark] });
   });
-  const row = Math.min(16 * zoom, Math.floor((0.8 * height) / items.length));
+  const lines = keys.flatMap(({ name }) => wrapped(name).split("\n"));
+  const row = Math.min(16 * zoom, Math.floor((0.8 * height) / lines.length));
   const sizes = { label_text_font_size: `${0.75 * row}px`, glyph_width: 2 * row, glyph_height: row, label_height: row };
   figure.add_layout(new Bokeh.Legend({ items, label_text_font: FONT, border_line_color: null, ...sizes }), "right");
   const dagger = keys.some(({ name }) => name.endsWith("†")) ? ["† Better values may lie beyond those tried."] : [];
+  if (view()?.title) {
+    const text = new Bokeh.PlainText({ text: view().title });
+    figure.add_layout(new Bokeh.Title({ text, text_font: FONT, text_font_size: `${14 * zoom}px` }), "above");
+  }
   for (const text of [...notes, ...dagger]) {
     const type = { text_font: FONT, text_font_size: `${11 * zoom}px`, text_font_style: "normal" };
     figure.add_layout(new Bokeh.Title({ text, ...type, text_color: "#5a6678" }), "below");
   }
   const stage = make("div", { style: "position: fixed; left: 100vw; top: 0" });
   document.body.append(stage);
-  const view = await Bokeh.Plotting.show(figure, stage);
-  if (!view.is_idle) await new Promise((resolve) => view.finished.connect(resolve));
-  download(`-${id}.png`, view.export("png").canvas.toDataURL());
-  view.remove();
+  const staged = await Bokeh.Plotting.show(figure, stage);
+  if (!staged.is_idle) await new Promise((resolve) => staged.finished.connect(resolve));
+  download(`-${id}.png`, staged.export("png").canvas.toDataURL());
+  staged.remove();
   stage.remove();
 }
 
@@ -564,7 +572,9 @@ function extremesText(graph, { bytes, errors }) {
   const worst = nodes.slice(0, NAMED).map((node) => `${nodeName(graph, node)} (${errorText(10 ** errors[node])})`);
   const list = (items) => items.map((item) => item.replaceAll(" ", "\u00a0")).join(", ");
   const traffic = least === most ? `Each edge has ${number(most)} bytes.` : `Busiest edges: ${list(busiest)}.`;
-  return `${bytes.length ? traffic : ""}\nWorst nodes: ${list(worst)}.`.trim();
+  const [highest, lowest] = [nodes[0], nodes.at(-1)].map((node) => errorText(10 ** errors[node]));
+  const ofNodes = highest === lowest ? `Each node has the error ${highest}.` : `Worst nodes: ${list(worst)}.`;
+  return `${bytes.length ? traffic : ""}\n${ofNodes}`.trim();
 }
 
 // Draws one frame on the canvas of a panel. A canvas keeps the slider fast for thousands of edges.
@@ -615,6 +625,7 @@ function paint(graph, frame, colour, most, isEven) {
     pen.stroke(new Path2D(`M${x - arm} ${y - arm}l${2 * arm} ${2 * arm}m0 ${-2 * arm}l${-2 * arm} ${2 * arm}`));
   }
   canvas.onmousemove = ({ offsetX, offsetY }) => {
+    graph.pointer = { offsetX, offsetY };
     const toNodes = xs.map((_, node) => Math.hypot(at(node)[0] - offsetX, at(node)[1] - offsetY));
     const toEdges = frame.bytes.map((_, e) => distanceToLine([offsetX, offsetY], ...endsOf(graph, e).map(at)));
     const node = nearest(toNodes, radius + 2);
@@ -622,6 +633,7 @@ function paint(graph, frame, colour, most, isEven) {
     canvas.title = edge < 0 ? "" : `edge ${edgeName(graph, edge)}: ${number(frame.bytes[edge])} bytes`;
     if (node >= 0) canvas.title = `node ${nodeName(graph, node)}: ${errorText(10 ** frame.errors[node])}`;
   };
+  if (graph.pointer) canvas.onmousemove(graph.pointer); // The frame may change under a resting mouse.
 }
 
 // Returns the index of the least distance within reach, or -1. In a tie, the last item is painted on top.
@@ -744,14 +756,16 @@ function drawTuning() {
   const points = shown.map((cell) => {
     const isOff = cell.value === null || cell.value > y.range[1];
     const settings = Object.entries(cell.values).map(([name, value]) => `${name} = ${value}`);
+    const result = cell.value === null ? cell.failure || "too slow for a value" : number(cell.value);
     return {
       ...lookOf({ look: cell.look }),
-      ...(isOff && { marker: "x" }),
+      ...(isOff && { marker: cell.failure ? "x" : "cross" }),
+      isOff,
       x: names ? names.indexOf(String(placeOf(cell))) : placeOf(cell),
       y: isOff ? y.range[higher ? 0 : 1] : cell.value,
       fill: cell.pruned ? "#fff" : colourOf(cell),
       size: isOff ? 13 : 9,
-      tip: `${cell.variant}, ${settings.join(", ")}: ${number(cell.value)}${cell.pruned ? " (pruned)" : ""}`,
+      tip: `${cell.variant}, ${settings.join(", ")}: ${result}${cell.pruned ? " (pruned)" : ""}`,
     };
   });
   // Crosses and rings need some room at the borders.
@@ -765,7 +779,7 @@ function drawTuning() {
   // If nothing else varies, a line joins the cells of a variant.
   const joined = keys.length > 1 || names || key === "trial" ? [] : new Set(shown.map((cell) => cell.variant));
   const lines = [...joined].map((variant) => {
-    const isOwn = (point, k) => shown[k].variant === variant && !shown[k].pruned && point.marker !== "x";
+    const isOwn = (point, k) => shown[k].variant === variant && !shown[k].pruned && !point.isOff;
     const own = points.filter(isOwn).sort((a, b) => a.x - b.x);
     const colour = new Set(own.map((point) => point.colour)).size === 1 ? own[0].colour : GREY;
     return { colour, x: own.map((point) => point.x), y: own.map((point) => point.y) };
@@ -779,7 +793,8 @@ function drawTuning() {
     isMissed && "No cell has reached the target, so these values decided.",
     rings.length && "A ring marks the selected cell.",
     shown.some((cell) => cell.pruned) && "Hollow cells were pruned, and show their value then.",
-    points.some((point) => point.marker === "x") && "A cross has no value, was ended early, or is off the scale.",
+    points.some((point) => point.marker === "x") && "A cross (×) has runs that diverged or failed.",
+    points.some((point) => point.marker === "cross") && "A plus sign (+) was too slow, or is off the scale.",
   ].filter(Boolean);
   plot("tuning-chart", x, y, layers, methods.map(keyOfPoints), notes);
   $("tuning-note").replaceChildren(...legend(methods), notes.join(" "));

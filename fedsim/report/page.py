@@ -15,25 +15,26 @@ from typing import Any, NamedTuple
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from fedsim.columns import column_of
-from fedsim.errors import InputError
+from fedsim.errors import InputError, counted
 from fedsim.files import UNNAMED, writing
 from fedsim.report import comparison, pictures, protected, reproduce, runs, sources, sweeps
 from fedsim.report.data import page_data
-from fedsim.report.parts import Table
+from fedsim.report.parts import Table, capitalised
 from fedsim.report.runs import all_finished, subject
 from fedsim.results.answer import Answer, answer
-from fedsim.results.comparison.choices import claim_of
+from fedsim.results.comparison.choices import claim_of, default_metric
 from fedsim.results.comparison.curves import final_quartiles, outcome_summary
 from fedsim.results.comparison.grouping import RunsByVariant
 from fedsim.results.comparison.notes import notes_of, overlap_notes
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.section import texts
 from fedsim.results.comparison.tables import spread_text
-from fedsim.results.folder import PAGE, write_whole
+from fedsim.results.folder import OWNERS_PAGE, PAGE, write_whole
 from fedsim.results.labels import Labels, labelled
 from fedsim.results.ownership import refuse_as_output, refuse_unsafe_folder
 from fedsim.results.protected import protects
 from fedsim.results.result import Result, StudyResult, load, with_runs
+from fedsim.results.result_line import STOPPED_EARLY, course_of, outcome_sentence, state_of, verdicts_of
 
 FILE = PAGE
 
@@ -47,6 +48,7 @@ def write(
         out: the file (default `report.html` in the folder).
         labels: other names for variants, as in `plot`.
         metrics: whether the page of a run that protects its data has the exact metrics, and so is not private.
+            Its default file is `report-not-private.html`.
 
     Returns:
         The path of the report.
@@ -57,7 +59,10 @@ def write(
     result = load(folder)
     if out is None:
         refuse_unsafe_folder(result.folder)
-    file = Path(out) if out else result.folder / FILE
+    reveals_records = metrics and protects(result)
+    file = Path(out) if out else result.folder / (OWNERS_PAGE if reveals_records else FILE)
+    if reveals_records and file.resolve() == (result.folder / FILE).resolve():
+        raise InputError(f"{file}: this page may be shared, so it must not have exact metrics. Give another name")
     refuse_as_output(file, [result])
     text = html(result, labels, metrics)
     with writing(file):
@@ -133,8 +138,8 @@ def live_data(study_answer: Answer, details: str) -> dict[str, Any]:
     status_sentence = _status_sentence(result)
     top = macros.top(
         name=name,
-        status=all_runs[0].outcome if len(all_runs) == 1 else f"{len(all_runs)} runs: {outcome_summary(all_runs)}",
-        fine=all_finished(result.runs),  # Otherwise, the status is highlighted.
+        status=state_of(all_runs[0]) if len(all_runs) == 1 else f"{len(all_runs)} runs: {outcome_summary(all_runs)}",
+        fine=all_finished(result.runs) and STOPPED_EARLY not in map(state_of, result.runs),  # or else it stands out
         headlines=_headlines(study_answer, has_ended, status_sentence),
         claim=claim_of(result),
         standing="" if has_ended else status_sentence,
@@ -225,6 +230,10 @@ class _Headline(NamedTuple):
 
 def _headlines(study_answer: Answer, has_ended: bool, status_sentence: str) -> list[_Headline]:
     """Return a headline for each panel that has a conclusion, or else a single one about the status."""
+    runs = study_answer.result.runs
+    if len(runs) == 1 and runs[0].outcome not in ("finished", "waiting", "running"):
+        outcome, _, reason = outcome_sentence(runs[0]).partition(": ")
+        return [_Headline("", f"{capitalised(outcome)}.", reason and f"{capitalised(reason)}.")]
     headlines = []
     for panel in study_answer.views:
         if verdict := panel.verdict:
@@ -236,10 +245,20 @@ def _headlines(study_answer: Answer, has_ended: bool, status_sentence: str) -> l
             headlines.append(_Headline(panel.title, f"{first}.", f"{rest}." if rest else ""))
         elif has_ended:
             # The panel has a single variant, or its variants cannot be compared (see `verdicts`).
-            headlines.append(_Headline(panel.title, f"{_first_result(study_answer.question, panel.lines)}."))
+            first, *others = (f"{sentence}." for sentence in _result_sentences(study_answer, panel.lines))
+            headlines.append(_Headline(panel.title, first, " ".join(others)))
     if headlines:
         return headlines
     return [_Headline("", status_sentence if has_ended else "There is no answer until all runs have ended.")]
+
+
+def _result_sentences(study_answer: Answer, runs_by_variant: RunsByVariant) -> list[str]:
+    """Return the sentences on a panel without a comparison. Those on a single run begin with its ending."""
+    run, *others = study_answer.result.runs
+    verdicts = [] if others else [capitalised(_with_unicode_signs(text)) for text in verdicts_of(run)]
+    if verdicts and state_of(run) != "finished":
+        return [*verdicts, f"The metric {course_of(run, default_metric([run]))}"]
+    return [_first_result(study_answer.question, runs_by_variant), *verdicts]
 
 
 def _first_result(question: Question, runs_by_variant: RunsByVariant) -> str:
@@ -261,7 +280,7 @@ def _status_sentence(result: Result | StudyResult) -> str:
     """Return a sentence about the status of the runs, and one about those of the tuning."""
     tuning = result.tuning
     if tuning and not result.runs:
-        return f"The tuning has had {len(tuning.runs)} runs so far: {outcome_summary(tuning.runs)}."
+        return f"The tuning has had {counted(len(tuning.runs), 'run')} so far: {outcome_summary(tuning.runs)}."
     sentence = runs.status_sentence(result.runs)
     if not tuning:
         return sentence

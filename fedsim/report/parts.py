@@ -109,6 +109,11 @@ class Picture:
     wide: bool = False
 
 
+def capitalised(text: str) -> str:
+    """Return a text that begins a sentence. A key such as `algorithm.eta` keeps its spelling."""
+    return text[:1].upper() + text[1:] if text.partition(" ")[0].isalpha() else text
+
+
 def text_of(value: Any) -> str:
     """Format a value for readers, such as `1,234`, `1.5e-07`, `yes`, or `a, b` for a list."""
     return _formatted(value, number)

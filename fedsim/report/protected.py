@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 from fedsim.errors import InputError
 from fedsim.privacy.statement import in_plain_words, statement
 from fedsim.report import runs, sources
 from fedsim.report.parts import Table, text_of
+from fedsim.results.comparison.curves import variants
+from fedsim.results.ending import OUTCOMES
 from fedsim.results.preparation_file import read_fitted
 from fedsim.results.privacy_total import total_around
 from fedsim.results.protected import covered_facts, covered_settings
@@ -30,12 +33,27 @@ def contents(result: Result | StudyResult) -> dict[str, Any]:
     }
     name = result.facts.get("name") or result.folder.name
     lines = statement(result.facts, total_around(result) if isinstance(result, Result) else None)
-    return {"name": name, "statement": lines, "explanation": in_plain_words(result.facts), "sections": sections}
+    texts = {"statement": lines, "explanation": in_plain_words(result.facts), "failures": _failures(result)}
+    return {"name": name, "sections": sections, **texts}
+
+
+def _failures(result: Result | StudyResult) -> list[str]:
+    """Return a sentence on each variant with runs that have not finished. Their messages may reveal records."""
+    sentences = []
+    for name, its_runs in variants(result).items():
+        for outcome, count in Counter(run.outcome for run in its_runs if run.outcome != "finished").items():
+            words = OUTCOMES[outcome]
+            if len(its_runs) > 1:
+                sentences.append(f"{name}: {count} of {len(its_runs)} runs {words.of_several}.")
+            else:
+                of_variant = f"of {name} " * (len(result.runs) > 1)
+                sentences.append(f"The run {of_variant}{words.of_one}, so its model is left out.")
+    return sentences
 
 
 def _model(run: Result) -> dict[str, Any]:
     """Return the size and the covered accuracy of a finished run's model, and its numbers if they are few."""
-    if run.status != "finished":
+    if run.outcome != "finished":
         return {}
     size = run.facts["problem"]["dim"]
     facts = {"parameters": size}
@@ -54,15 +72,21 @@ def _model(run: Result) -> dict[str, Any]:
 def _by_column(run: Result) -> dict[str, Any]:
     """Return the coefficients of a linear model in the units of its columns, if the guarantee covers these."""
     fitted = read_fitted(run.complete_folder)
-    if fitted is None or fitted.uncovered or not fitted.preparation.columns:
+    if fitted is None or fitted.uncovered:
         return {}
     try:
         table: Any = run.coefficients()
     except InputError:  # The model is not linear in these columns.
         return {}
-    if table.ndim == 1:
-        return {f"coefficient of {name}": value for name, value in table.items()}
-    return {f"coefficient of {name}, for {label}": value for (name, label), value in table.stack().items()}
+    table = table.set_axis([*(f"coefficient of {name}" for name in table.index[:-1]), "intercept"])
+    target = fitted.preparation.label or "the label"
+    if table.ndim > 1:
+        by_class = {f"{name}, for {label}": value for (name, label), value in table.stack().items()}
+        return {"output": f"a score for each class of {target}", **by_class}
+    if fitted.outputs.classes is None:
+        return dict(table.items())
+    score = "the log-odds" if fitted.outputs.scores == "logits" else "a score"
+    return {"output": f"{score} that {target} is {1 if table.name is None else table.name}", **table}
 
 
 def _by_variant(caption: str, columns: dict[str, dict[str, Any]]) -> list[Table]:

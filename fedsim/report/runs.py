@@ -10,7 +10,9 @@ from fedsim.errors import few
 from fedsim.report.parts import Table, median_with_quartiles, setting_text, text_of
 from fedsim.results.comparison.curves import outcome_summary, variants
 from fedsim.results.comparison.grouping import dotted_items
+from fedsim.results.ending import OUTCOMES
 from fedsim.results.labels import published_name
+from fedsim.results.result_line import state_of
 
 if TYPE_CHECKING:
     from fedsim.results.facts import ProblemFacts
@@ -31,12 +33,12 @@ def status_sentence(runs: list[Result]) -> str:
         return "No run has started yet."
     if not all_finished(runs):
         if len(runs) == 1:
-            return f"The run did not finish ({runs[0].outcome}). This page shows its observations until then."
+            return f"The run {OUTCOMES[runs[0].outcome].of_one}. This page shows the observations that it has made."
         return f"The {len(runs)} runs: {outcome_summary(runs)}. This page shows the observations of all of them."
-    if any(run.outcome == "pruned" for run in runs):
-        return f"All {len(runs)} runs have ended: {outcome_summary(runs)}."
     if len(runs) == 1:
-        return "The run finished."
+        return f"The run {state_of(runs[0])}."
+    if any(state_of(run) != "finished" for run in runs):
+        return f"All {len(runs)} runs have ended: {outcome_summary(runs)}."
     return f"{len(runs)} of {len(runs)} runs finished."
 
 
@@ -58,6 +60,8 @@ def subject(runs: list[Result]) -> str:
 
 
 def _graph_name(name: str, n: int, **_: Any) -> str:
+    if name in ("Graph", "DiGraph", "MultiGraph", "MultiDiGraph"):  # networkx's classes stand for a missing name.
+        name = "custom"
     return name if f"n={n}" in name else f"{name} ({n} nodes)"
 
 
@@ -90,7 +94,7 @@ def digest_table(runs: list[Result]) -> Table:
         [
             run.variant,
             text_of(run.facts.get("seed")),
-            run.outcome,
+            state_of(run),
             run.facts.get("stopped_by", "–"),
             run.digest or "none: it did not finish",
             run.facts.get("scenario_digest", "–"),

@@ -167,7 +167,8 @@ def _total_privacy_lines(total: Mapping[str, Any]) -> list[str]:
     if not is_total_of_study:
         return []
     pair = f"({rounded_up(total['epsilon_of_private_runs']):g}, {total['delta']:g})-DP"
-    spent = f"{total['runs']} private runs on the same data are together {pair}"
+    runs = "1 private run is" if total["runs"] == 1 else f"{total['runs']} private runs on the same data are together"
+    spent = f"{runs} {pair}"
     neighbour_clause = f"when one {total['unit']} {RELATIONS[total['relation']]}"
     text = f"{spent}, {neighbour_clause}."
     if "colluding" in total:
@@ -213,6 +214,8 @@ def _privacy_table(run_by_variant: dict[str, Result]) -> Table:
         "refused": "refused",
     }
     facts_by_variant = {name: run.facts["privacy"] for name, run in run_by_variant.items()}
+    if all(facts.get("trust") in ("local", "pairwise") for facts in facts_by_variant.values()):
+        del title_by_key["epsilon_server"]  # There may be no server, and one would be an observer like any other.
     rows = []
     for key, title in title_by_key.items():
         cells = [_privacy_text(key, privacy_facts.get(key)) for privacy_facts in facts_by_variant.values()]

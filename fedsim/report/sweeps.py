@@ -80,10 +80,10 @@ def _criterion_line(select: dict[str, Any]) -> str:
         seeds += f", {', '.join(map(str, further))}"
         line += f" With noise, the mean on the last {len(further)} tuning seeds decided among the best cells."
     if select.get("per_seed"):
-        return (
-            f"{line} The first tuning used the seeds {seeds}. Further tunings, and the results above, have other seeds."
-        )
-    return f"{line} Only the tuning seeds {seeds} were used; the results above come from other seeds."
+        first = f"The first tuning used the seed{'s' * (',' in seeds)} {seeds}"
+        return f"{line} {first}. Further tunings, and the results above, have other seeds."
+    used = f"seeds {seeds} were" if "," in seeds else f"seed {seeds} was"
+    return f"{line} Only the tuning {used} used; the results above come from other seeds."
 
 
 def _effort_lines(study: StudyResult) -> list[str]:
@@ -107,7 +107,10 @@ def _choice_row(choice: dict[str, Any], metric: str, is_stored: bool = False) ->
     # A dagger marks a selected cell that lies at the boundary of the swept values.
     boundaries = choice["edges"]
     dagger = EDGE_MARK if boundaries else ""
-    selected_cell = choice["cell"]
+    selected_cell = dict(choice["cell"])
+    for key, tuned in (choice.get("tuned") or {}).items():  # The chart marks the tuned cell.
+        if (used := selected_cell[key]) != tuned:
+            selected_cell[key] = f"{setting_text(used)} ({used / tuned:.2g} times the tuned {setting_text(tuned)})"
     n_tried_cells = choice["cells"]
     criterion = choice.get("judged", metric)  # the metric, or the cost to reach a target
     return [

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.columns import column_of, score_in, with_guarantee_kept
-from fedsim.results.ending import CONVERGENCE_ERROR
+from fedsim.results.ending import CONVERGENCE_ERROR, OUTCOMES
 from fedsim.results.folder import PREPARATION
 from fedsim.system.memory import in_units
 
@@ -19,6 +19,7 @@ TEXT_BY_COST = {
     "wall_seconds": "{} s of real time",
     "epsilon": "epsilon {}",
 }
+STOPPED_EARLY = "stopped before convergence"
 
 
 def course_of(run: Any, name: str) -> str:
@@ -42,6 +43,24 @@ def course_of(run: Any, name: str) -> str:
     return text
 
 
+def state_of(run: Any) -> str:
+    """Return the label of a run's outcome. For a finished run without a horizon, it says whether that has converged."""
+    if run.outcome != "finished":
+        return OUTCOMES[run.outcome].label
+    if run.ending.cause == "converged":
+        return "converged"
+    # The first two conditions spare a large sweep the reading of its metrics.
+    is_early = run.ending.cause != "horizon" and not run.facts.get("cell") and run.has(CONVERGENCE_ERROR)
+    return STOPPED_EARLY if is_early else "finished"
+
+
+def outcome_sentence(run: Any) -> str:
+    """Return how a run has ended and why, without a full stop."""
+    sentence = f"the run {OUTCOMES[run.outcome].of_one}"
+    reason = run.facts.get("error") if run.outcome != "finished" else None
+    return f"{sentence}: {reason.removesuffix('.')}" if reason else sentence
+
+
 def verdicts_of(run: Any) -> list[str]:
     """Return whether a finished run without a horizon has converged, its best point, and its missed goals."""
     if run.outcome != "finished":
@@ -50,7 +69,7 @@ def verdicts_of(run: Any) -> list[str]:
     if cause == "converged":
         clock = "round" if run.has("round") else "time"
         verdicts.append(f"converged after {with_unit(clock, run.last(clock))}")
-    elif run.has(CONVERGENCE_ERROR):
+    elif state_of(run) == STOPPED_EARLY:
         verdicts.append(f"stopped at {run.ending}, before convergence")
     if run.facts.get("returns_best"):
         best, last = (as_text("loss", loss) for loss in (np.nanmin(run.column("loss")), run.column("loss")[-1]))

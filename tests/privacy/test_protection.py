@@ -418,7 +418,7 @@ def test_neighbouring_tables_have_equal_pages_and_exports_apart_from_the_model(s
         result = fedsim.run(on({"held_out_seed": seed}) | study, algorithm=sampling, seed=seed, name="a")
         page = write(result.folder).read_text(encoding="utf-8")
         assert cli("export", result.runs[0].folder, "m.pt", cwd=Path()).returncode == 0
-        without_model = re.sub(r"<tr><th scope=\"row\">coefficient of .*", "", page)
+        without_model = re.sub(r"<tr><th scope=\"row\">(coefficient of |intercept).*", "", page)
         shared.append([without_model, *(file.read_text() for file in sorted(Path().glob("m.pt.*.json")))])
     assert shared[0] == shared[1]
     for text in (
@@ -435,6 +435,38 @@ def test_neighbouring_tables_have_equal_pages_and_exports_apart_from_the_model(s
     assert exported["privacy"]["epsilon"] == pytest.approx(1, rel=0.01)
 
 
+@pytest.mark.slow
+def test_the_page_says_that_a_run_has_failed_but_not_its_metrics():
+    with pytest.raises(fedsim.Diverged) as caught:
+        fedsim.run(RUN, algorithm=RUN["algorithm"] | {"eta": 1e308})
+    text = text_of(write(caught.value.result.folder))
+    assert "The run diverged, so its model is left out." in text
+    assert caught.value.result.facts["error"][:30] not in text
+
+
+@pytest.mark.slow
+def test_the_page_names_the_class_of_its_coefficients():
+    patients().replace({"ill": {0: "no", 1: "yes"}}).to_csv("t.csv", index=False)
+    for classes in ["no", "yes"], ["yes", "no"]:
+        result = fedsim.run(on({"ranges": RANGES | {"ill": classes}}))
+        assert f"the log-odds that ill is {classes[1]}" in text_of(write(result.folder))
+    for keys in {"kind": "multinomial"}, {"kind": "module", "model": "softmax"}:
+        softmax = fedsim.run(on({"ranges": RANGES | {"ill": ["no", "yes", "maybe"]}}, **keys))
+        assert "coefficient of age, for maybe" in text_of(write(softmax.folder))
+        slopes = softmax.coefficients()
+        scores = 50 * slopes.loc["age"] + slopes.loc["ward=west"] + slopes.loc["intercept"]
+        expected = softmax.predict_proba(pd.DataFrame({"age": [50], "ward": ["west"]}))
+        np.testing.assert_allclose(np.exp(scores) / np.exp(scores).sum(), np.asarray(expected)[0], rtol=1e-5)
+
+
+@pytest.mark.slow
+def test_the_page_of_a_study_begins_with_its_unprotected_variant():
+    result = fedsim.run(RUN | {"variants": {"private": {}, "plain": {"privacy": None}}})
+    page = write(result.folder).read_text(encoding="utf-8")
+    assert "<h1>no guarantee for the whole study, because 1 run is not private" in page
+    assert "any result of the private runs" in page
+
+
 def test_the_page_shows_no_inline_data():
     by_users = {"algorithm": {"kind": "dp_fedavg", "eta": 0.1, "clip_model": 1.0}}
     by_users["privacy"] = RUN["privacy"] | {"unit": "user"}
@@ -447,8 +479,11 @@ def test_metrics_and_the_partition_are_only_shown_on_request():
     Path("s.yaml").write_text(json.dumps(RUN))
     assert cli("run", "s.yaml", "--folder", "out", cwd=Path()).returncode == 0
     assert not list(Path("out/plots").glob("partition*"))
+    shared = write("out").read_bytes()
     assert cli("report", "out", "--metrics", cwd=Path()).returncode == 0
-    text = text_of(Path("out/report.html"))
+    assert "may be shared" in cli("report", "out", "--metrics", "--out", "out/report.html", cwd=Path()).stderr
+    assert Path("out/report.html").read_bytes() == shared
+    text = text_of(Path("out/report-not-private.html"))
     assert text.split(maxsplit=1)[1].startswith("This page is not private")
     assert "Final" in text
     assert "send these" not in text

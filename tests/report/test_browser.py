@@ -310,6 +310,31 @@ def test_tooltips_and_the_line_under_a_graph_name_the_right_items(browser, tmp_p
 
 
 @pytest.mark.slow
+def test_marks_and_tooltips_tell_the_reason_and_follow_the_slider(browser, tmp_path):
+    """A diverged cell has another mark than a slow one. Equal errors name no worst node."""
+    grid = {
+        "sweep": {"algorithm.eta": [1e-6, 0.05, 1e30]},
+        "select": {"to": "distance=0.5", "cost": "round", "seeds": 1},
+    }
+    result = fedsim.sweep(RING | grid | {"name": "marks"}, folder=tmp_path)
+    with opened(browser, write(result).resolve().as_uri()) as page:
+        cells = page.evaluate(DRAWN)["tuning-chart"]
+        assert cells["marker"] == ["cross", "circle", "x"]
+        assert [tip.partition(": ")[2] for tip in cells["tip"][::2]] == ["too slow for a value", "1 diverged"]
+        last = page.evaluate("""() => {
+            const { canvas } = state.graphs[0];
+            for (let offsetY = 0; !canvas.title.startsWith("node"); offsetY += 3)
+                for (let offsetX = 0; offsetX < canvas.clientWidth && !canvas.title.startsWith("node"); offsetX += 9)
+                    canvas.onmousemove({ offsetX, offsetY });
+            return canvas.title;
+        }""")
+        page.fill("#slider", "0")
+        assert page.get_attribute("#panels canvas", "title") not in ("", last)
+        assert "Each node has the error" in page.inner_text("#panels .note")
+        assert "Only the tuning seed 1 was used" in page.inner_text("#choices")
+
+
+@pytest.mark.slow
 def test_a_grid_shows_all_cells_and_hiding_a_variant_only_removes_its_curve(browser, tmp_path):
     """The zoom and the graph stay. The consensus error starts at 0, which does not stretch its axis."""
     variants = {name: {"algorithm": {"kind": name}} for name in ("nids", "extra", "decentralized_sgd")}

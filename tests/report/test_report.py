@@ -235,7 +235,7 @@ def test_page_says_who_is_protected_from_what(private):
         ["replace_one"],
         ["central"],
     )
-    assert "1 private runs on the same data are together (1, 1e-05)-DP" in page.text
+    assert "1 private run is (1, 1e-05)-DP" in page.text
     assert "Runs without privacy: 1." in page.text
     assert "which were computed from the data without noise: " in page.text
 

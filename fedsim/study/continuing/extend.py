@@ -25,7 +25,7 @@ from fedsim.results.folder import (
     CHECKPOINT,
     CLIENTS,
     EXTENSION,
-    PAGE,
+    PAGES,
     RUN,
     WRITTEN,
     RunFolder,
@@ -55,9 +55,9 @@ HORIZON = "schedule.horizon"
 FINISHED = f"{EXTENSION}-finished"  # the subfolder of the longer run while its files are moved up
 NEW_RUN_ADVICE = "Start a new run with this horizon"
 # These files describe the end of the shorter run, and the longer one need not write all of them again.
-FINAL_FILES = MEAN_FILE, NODES_FILE, POINTS_FILE, CLIENTS, PAGE
+FINAL_FILES = MEAN_FILE, NODES_FILE, POINTS_FILE, CLIENTS, *PAGES
 # `run.json` is written last, `plots` may have the user's files, and runs with a `trace` cannot be extended.
-REPLACED = {*WRITTEN, PAGE} - {RUN, "plots", "trace"}
+REPLACED = {*WRITTEN, *PAGES} - {RUN, "plots", "trace"}
 
 
 def longer_scenario(

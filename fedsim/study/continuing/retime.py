@@ -18,7 +18,7 @@ from fedsim.files import whole
 from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import only_checking
 from fedsim.results.facts import RunFacts
-from fedsim.results.folder import CHECKPOINT, MARKS, PAGE, RUN, SCENARIO, RunFolder
+from fedsim.results.folder import CHECKPOINT, MARKS, PAGES, RUN, SCENARIO, RunFolder
 from fedsim.results.inputs import differing, kind_of, of_kind
 from fedsim.results.note_codes import coded_notes, with_note_codes
 from fedsim.results.recorder import PARQUET, metrics_hash
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from fedsim.topology.topology import Topology
 
 # Files that differ between a run and its copy for another cluster. The other files are copied.
-CLUSTER_DEPENDENT_FILES = (CHECKPOINT, "plots", PAGE, RUN, SCENARIO, PARQUET)
+CLUSTER_DEPENDENT_FILES = (CHECKPOINT, "plots", *PAGES, RUN, SCENARIO, PARQUET)
 
 
 def group_ignoring_cluster(runs: Sequence[Scenario]) -> tuple[list[Scenario], list[tuple[Scenario, Scenario]]]:
