@@ -92,7 +92,7 @@ def _rendered_answer(study_answer: Answer, count: int, width: int) -> tuple[Grou
     sentences = [*study_answer.sentences, *study_answer.changes]
     conclusion = [Text(printable(sentence), "bold") for sentence in sentences]
     # The headings of several views do not say what their cells are.
-    title = Text(str(study_answer.question) if len(study_answer.views) > 1 else "")
+    title = Text(study_answer.subject if len(study_answer.views) > 1 else "")
     tables, n_shown = _tables_of_answer(study_answer, count, width)
     return Group(*conclusion, title, *tables), [*_notes_below_table(study_answer, n_shown), ""]
 

@@ -141,6 +141,7 @@ def records(
         gaps=gaps,
         columns={},
         places=None,
+        is_labelled=None,
     )
     usable_extremes(data)
     return data

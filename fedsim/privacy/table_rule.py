@@ -19,6 +19,7 @@ SCALING_RELEASES = 4  # Each measures the columns in the units of the one before
 LIMIT = 2.0  # of a standardised value in these releases. A larger one needs more noise.
 SCALING_NOISE = 0.1  # their intended deviation. A rough scale is enough for training.
 SCALING_SHARES = 0.02, 0.5  # the bounds of their share of the budget. The training needs the rest.
+MOST_GAPS = 0.8  # the largest share of gaps for which a release corrects the mean of a column
 LEAST_SCALE = 2.0  # times the root of `noise`. Rarer outliers would become enormous, and the noise hides them anyway.
 
 TYPICAL_RESIDUAL = 0.7  # A smaller radius biases the probabilities, and a larger one adds noise.

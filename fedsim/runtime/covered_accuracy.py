@@ -30,13 +30,17 @@ def covered_accuracy(p: Prepared, runner: Runner, observer: Observer) -> RunFact
         return {}
     model = observer.server_or_mean_model(runner.models())[0]
     data = problem.data
-    if data.holding:  # Each node has held out a share of its file.
-        n_right = sum(data.holding.of_all(problem._right_answers(model, node) for node in data.holding.nodes.tolist()))
-    else:
-        n_right = problem._right_answers(model, None)
+
+    def counts(node: int | None) -> tuple[int, int]:
+        n_labelled = len(data.records_for("test", node)[1])
+        return problem._right_answers(model, node) if n_labelled else 0, n_labelled
+
+    # With a holding, each node has held out a share of its file.
+    of_nodes = data.holding.of_all(map(counts, data.holding.nodes.tolist())) if data.holding else [counts(None)]
+    n_right, n_labelled = map(sum, zip(*of_nodes, strict=True))
     n_records = data.tests if data.held_out is None else len(data.held_out)
     hashed = hashlib.sha256(model.numpy(force=True).tobytes()).hexdigest()
-    score = runner.feature("guard").release_accuracy(n_right, n_records, hashed)  # type: ignore[attr-defined]
+    score = runner.feature("guard").release_accuracy(n_right, n_labelled, n_records, hashed)  # type: ignore[attr-defined]
     return {"covered_accuracy": score} if score else {}
 
 

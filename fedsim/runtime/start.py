@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 
 _OF_TABLE = (
     ". A start refers to the prepared columns of a table and to its intercept, as result.model() does. For the raw"
-    " columns, set data.bias: false, or else data.normalise: none and data.drop_redundant: false"
+    " columns, set data.bias: false, or else data.normalise: none and data.drop_redundant: false. A private run may"
+    " also need data.gap_features: false"
 )
 
 

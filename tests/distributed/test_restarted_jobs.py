@@ -207,7 +207,9 @@ torch.manual_seed(0)
 own = torch.randn(20, 4, generator=torch.Generator().manual_seed(rank))
 own[0] += change == "record" and rank == 1
 weight = 1.0 + (change == "loss" and rank == 1)
-clients = [(own if node == rank else torch.zeros(20, 4), torch.arange(20) % 2) for node in range(2)]
+
+def clients(node):
+    return own, torch.arange(20) % 2
 
 def loss(outputs, labels):
     return weight * torch.nn.functional.cross_entropy(outputs, labels, reduction="none")

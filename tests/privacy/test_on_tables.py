@@ -14,7 +14,9 @@ from support.clinic import RANGES, patients, scenario
 from support.runs import prepared_run
 
 import fedsim
+from fedsim.engine.features.guard import Guard
 from fedsim.privacy.standard_units import Units
+from fedsim.results.folder import write_facts
 from fedsim.tools.audit.audit import audit
 
 SIMULATED = {"secure_noise": False}
@@ -160,6 +162,51 @@ def test_a_resumed_run_stays_within_its_budget(is_secure, every):
     assert spent(entries) == pytest.approx(result.facts["privacy"]["epsilon"], abs=2e-3)
     assert result.facts["privacy"]["epsilon"] <= 5 + 1e-9
     assert is_secure or result.digest == fedsim.run(run).digest
+
+
+def killed_in_round(number, run, monkeypatch):
+    """Return a resumed run that was ended at the worst moment: the round is paid for, and not done."""
+    reserve = Guard._reserve_budget
+
+    def reserve_and_fail(guard, request):
+        reserve(guard, request)
+        if request.round == number:
+            raise InterruptedError
+
+    with monkeypatch.context() as patch, pytest.raises(InterruptedError):  # noqa: PT012
+        patch.setattr(Guard, "_reserve_budget", reserve_and_fail)
+        fedsim.run(run, folder="out")
+    return fedsim.resume("out")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("number", "keys", "n_rounds"), [(1, {}, 39), (35, {}, 38), (34, {"checkpoint": {"minutes": 5}}, 39)]
+)
+def test_a_killed_protecting_run_loses_at_most_a_twentieth_of_its_rounds(number, keys, n_rounds, monkeypatch):
+    result = killed_in_round(number, scenario() | {"schedule": {"horizon": 40}} | keys, monkeypatch)
+    assert (result.status, result.last("round")) == ("finished", n_rounds)
+    assert spent(releases(result)) == pytest.approx(result.facts["privacy"]["epsilon"], abs=2e-3)
+    assert result.facts["privacy"]["epsilon"] == pytest.approx(1)
+
+
+@pytest.mark.slow
+def test_a_run_whose_remaining_budget_allows_no_round_fails(monkeypatch):
+    run = scenario() | {"algorithm": {"kind": "dp_gd", "standardise": 0.5}}
+    with pytest.raises(fedsim.RunError, match=r"remaining budget allows no round.*epsilon = 1 of 1"):
+        killed_in_round(0, run, monkeypatch)
+    assert fedsim.load("out").status == "failed"
+
+
+@pytest.mark.slow
+def test_a_folder_of_the_previous_format_keeps_the_size_of_its_model():
+    run = scenario(data={"gap_features": False}) | {"schedule": {"horizon": 1}}
+    facts = fedsim.run(run, folder="old").facts
+    saved = Path("old/scenario.yaml")
+    saved.write_text(saved.read_text().replace("    gap_features: false\n", ""))
+    assert len(fedsim.run(saved).model()) == 8
+    write_facts(Path("old/run.json"), facts | {"format": 2})
+    assert len(fedsim.run(saved).model()) == 6
 
 
 @pytest.mark.parametrize(("method", "trust"), TRUSTS)

@@ -118,6 +118,7 @@ COVERED_KEYS = {
     "missing": ["refuse", "mean"],  # The ranges leave no cell for the mean.
     "task": ["auto", "classification"],
     "header": [None, True],
+    "gap_features": [False, "auto"],
     "categorical": [None, ["ward"]],
     "test_file": [None, "other.csv"],
     "validation_file": [None, "other.csv"],
@@ -133,7 +134,7 @@ UNCOVERED_KEYS = {  # the keys, the cells of one row, and the step in the error
     "categorical": ({"categorical": ["site"], "drop": []}, {}, "the categories of 'site'"),
     "keep_classes": ({"keep_classes": [0, 1]}, {}, "the rows that data.keep_classes removes"),
     "held_out": ({"missing": "drop", "held_out": 0.25}, {"age": None}, "the rows that missing: drop removes"),
-    "validation": ({"missing": "mean", "validation": 0.25}, {"ill": None}, "the rows that missing: mean removes"),
+    "validation": ({"missing": "drop", "validation": 0.25}, {"ill": None}, "the rows that missing: drop removes"),
 }
 # These only say where the cells of each record are, or have their own tests below.
 OTHER_KEYS = {"file", "label", "drop", "features", "test", "inputs", "shape", "given", "dim", "sequence", "allow"}
@@ -297,7 +298,7 @@ def test_usual_binary_labels_need_no_list(classes):
 
 @pytest.mark.parametrize("classes", [["well", "ill", "rare"], [0, 1, 2], [7, 3, 5]])
 def test_listed_classes_decide_the_outputs_in_their_order(classes):
-    """A class without a record has an output, too, and one that is not listed is an error."""
+    """A class without a record has an output, too, and one that is not listed is a gap, or in a simulation an error."""
     table = patients().assign(ill=[classes[y] for y in Y], age=10 + 80 * Y)
     table.to_csv("t.csv", index=False)
     listed = on({"ranges": RANGES | {"ill": classes}}, "multinomial")
@@ -308,8 +309,10 @@ def test_listed_classes_decide_the_outputs_in_their_order(classes):
     table.loc[5, "ill"] = classes[2]
     table.to_csv("t.csv", index=False)
     assert refusal(on(kind="multinomial")).advice["problem.data.ranges"]["ill"] == []
+    shorter = on({"ranges": RANGES | {"ill": classes[:2]}}, "multinomial")
+    assert np.flatnonzero(~prepared_run(shorter).problem.data.is_labelled).tolist() == [5]
     with pytest.raises(fedsim.InputError, match=f"the label 'ill' also has '{classes[2]}'"):
-        fedsim.run(on({"ranges": RANGES | {"ill": classes[:2]}}, "multinomial"))
+        fedsim.run(shorter, privacy=SIMULATED)
 
 
 @pytest.mark.parametrize("as_frame", [False, True])

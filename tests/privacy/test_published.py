@@ -62,13 +62,17 @@ def test_the_accuracy_is_the_count_of_right_answers_and_adds_no_epsilon(without_
     tests = patients().iloc[TEST_ROWS]
     score = result.facts["covered_accuracy"]
     assert score["value"] == pytest.approx(np.mean(np.asarray(result.predict(tests)) == tests.ill), abs=1e-4)
-    assert score["deviation"] == pytest.approx(get_sigma_gaussian(1, 1e-6) * n_noises**0.5 / 150, rel=1e-3)
+    of_count = get_sigma_gaussian(1, 1e-6) * n_noises**0.5
+    assert score["deviation"] == pytest.approx(
+        of_count / 150 * (1 + (2 * score["value"] - 1) ** 2 / 3) ** 0.5, rel=1e-3
+    )
     assert (score["records"], result.facts["privacy"]["epsilon"]) == (150, pytest.approx(1))
     assert exported(result.folder)["covered_accuracy"] == score
     assert "covered accuracy on 150 held-out records" in write(result.folder).read_text(encoding="utf-8")
 
 
-def test_the_accuracy_has_noise_of_its_deviation():
+@pytest.mark.parametrize(("n_right", "n_labelled"), [(75, 150), (80, 100)])
+def test_the_accuracy_has_noise_of_its_deviation(n_right, n_labelled):
     values = []
     p = prepared_run(scenario(data=HELD_OUT) | PLAIN)
     runner = p.runner()
@@ -77,8 +81,22 @@ def test_the_accuracy_has_noise_of_its_deviation():
     guard = runner.feature("guard")
     for _ in range(1000):
         guard.ledger.accuracy = None
-        values.append(guard.release_accuracy(75, 150, "model"))
-    assert np.std([one["value"] for one in values]) == pytest.approx(values[0]["deviation"], rel=0.15)
+        values.append(guard.release_accuracy(n_right, n_labelled, 150, "model"))
+    accuracies = [one["value"] for one in values]
+    assert np.std(accuracies) == pytest.approx(np.mean([one["deviation"] for one in values]), rel=0.15)
+    assert np.mean(accuracies) == pytest.approx(n_right / n_labelled, abs=0.01)
+
+
+def test_a_right_a_wrong_and_an_unlabelled_record_differ_by_the_sensitivity_of_a_count(without_noise):
+    runner = prepared_run(scenario(data=HELD_OUT) | PLAIN).runner()
+    runner.start()
+    runner.advance(2)
+    guard, released = runner.feature("guard"), []
+    guard.noise.rounded = lambda noisy, deviations: released.append(noisy) or noisy
+    for n_right, n_labelled in (71, 101), (70, 101), (70, 100):
+        guard.ledger.accuracy = None
+        guard.release_accuracy(n_right, n_labelled, 150, "model")
+    assert torch.pdist(torch.cat(released)).tolist() == pytest.approx([1, 1, 1])
 
 
 @pytest.mark.parametrize(
@@ -317,3 +335,38 @@ def test_no_metric_ends_a_protecting_run():
     result = fedsim.run(scenario() | PLAIN, problem=problem, schedule={"horizon": 30}, record={"every": 1})
     assert result.metrics["loss"].max() > 1e100
     assert (result.status, result.facts["privacy"]["releases"]) == ("finished", 30)
+
+
+# Studies and delta
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("epsilon", "winner"), [(100, "trained"), (1e-4, None)])
+def test_a_study_ranks_by_the_covered_accuracy_and_names_a_leader_only_beyond_the_noise(without_noise, epsilon, winner):
+    variants = {"idle": {"algorithm": {"kind": "dp_gd", "eta": 1e-9, "clip_grad": 1e-9}}, "trained": {}}
+    study = scenario(data=HELD_OUT, privacy={"epsilon": epsilon}) | {"variants": variants, "schedule": {"horizon": 20}}
+    result = fedsim.run(study)
+    answer = fedsim.answer(result)
+    assert answer.summary()["panels"][0]["winner"] == winner
+    assert ("equal within their noise" in str(answer)) == (winner is None)
+    accuracies = {run.variant: run.facts["covered_accuracy"]["value"] for run in result.runs}
+    headings, rows = answer.table(answer.views[0])
+    assert headings[:3] == ["variant", "covered accuracy", "epsilon"]
+    assert [float(cells[0].split()[0]) for _, cells in rows] == pytest.approx(
+        sorted(accuracies.values())[::-1], abs=1e-3
+    )
+    assert "No epsilon covers them" in str(fedsim.compare(result))
+    assert "By the final" not in write(result.folder, metrics=True).read_text(encoding="utf-8")
+
+
+@pytest.mark.slow
+def test_a_large_delta_is_refused_unless_the_run_is_a_simulation_or_stored_whose_exports_name_it():
+    with pytest.raises(fedsim.InputError, match=r"privacy\.delta: 0\.002 is too large.*1/600"):
+        fedsim.run(scenario(privacy={"delta": 0.002}) | PLAIN)
+    simulation = fedsim.run(scenario(privacy={"delta": 0.002, "secure_noise": False}) | PLAIN)
+    stored = fedsim.run(scenario() | PLAIN)
+    write_facts(
+        stored.folder / "run.json", stored.facts | {"format": 2, "notes": ["privacy.delta = 0.01 is too large"]}
+    )
+    for result in simulation, stored:
+        assert "delta is too large" in str(exported(result.folder)["statement"])

@@ -77,7 +77,7 @@ def test_a_number_that_may_have_thousands_is_an_error_but_a_simulation_reads_it_
         (["250.1", "250.10", "401.9"], ["250.10", "401.90"], [1, 2]),
         (["250.1", "250.10", "401.9"], ["250.1", "250.100", "250.10"], [0, None, 1]),
         (["1", "2"], ["1.0", "2"], [0, 1]),
-        (["Dr.", "Mr."], ["Dr", "Mr"], [None, None]),
+        (["Dr.", "Mr.", "Ms."], ["Dr", "Mr", "Ms."], [None, None, 2]),
         (["Dr.", "Mr."], ["Dr.", "Mr"], [0, None]),
     ],
 )
@@ -105,25 +105,18 @@ def test_listed_classes_need_no_record(file, kind, listed, labels, numbers):
 
 
 @pytest.mark.parametrize(
-    ("of_label", "labels", "task"),
-    [
-        ({"y": [0, 1]}, [0, 1, 0.5], "regression"),
-        ({}, [0, 1, 0.5], "regression"),
-        ({"y": [2, 4]}, [2, 4], "classification"),
-    ],
+    ("of_label", "labels", "task"), [([0, 1], [0, 1, 0.5], "binary"), ([2, 4], [2, 4], "regression")]
 )
-def test_no_label_decides_the_task_of_a_network(of_label, labels, task):
-    run = run_on(["1", "2"], {"x": [0, 10], **of_label}, labels=labels, kind="module")
+def test_the_range_of_the_label_decides_the_task_of_a_network(of_label, labels, task):
+    assert read(["1", "2"], {"x": [0, 10], "y": of_label}, labels=labels, kind="module").task == task
+
+
+def test_no_label_decides_the_task_of_a_network():
+    run = run_on(["1", "2"], {"x": [0, 10]}, labels=[0, 1, 0.5], kind="module")
     with pytest.raises(fedsim.InputError, match=r"data\.task: auto") as caught:
         fedsim.run(run)
-    assert caught.value.advice["problem.data.task"] == task
-    assert fedsim.run(run, overrides={"problem.data.task": task}).status == "finished"
-
-
-def test_a_row_without_a_label_gets_no_advice_that_the_next_run_refuses():
-    with pytest.raises(fedsim.InputError, match="remove the records without a label") as caught:
-        fedsim.run(run_on(["1", "2"], {"x": [0, 10]}, labels=["0", "1", ""]))
-    assert "problem.data.missing" not in caught.value.advice
+    assert caught.value.advice["problem.data.task"] == "regression"
+    assert fedsim.run(run, overrides={"problem.data.task": "regression"}).status == "finished"
 
 
 def test_a_test_file_may_end_its_records_with_a_full_stop():

@@ -126,19 +126,19 @@ def as_numbers_if_distinct(values: NDArray[Any]) -> NDArray[Any]:
 def places_among(known: Sequence[str], levels: Sequence[str]) -> NDArray[np.int64]:
     """Return the index of each of the `levels` among the `known` categories, or -1 if it is not one of them.
 
-    Another file may spell a number differently, such as 1.0 for 1. This counts if only one category has its value.
-    All records of one of the files may also end in a full stop, as those of UCI's `adult.test` do, unless they are
-    secret.
+    Another file may spell a number differently, such as 1.0 or True for 1. This counts if only one category has its
+    value. All records of one of the files may also end in a full stop, as those of UCI's `adult.test` do, unless they
+    are secret.
     """
     for with_stop, without in () if are_secret() else ((levels, known), (known, levels)):
         if all(text.endswith(".") for text in with_stop) and not any(text.endswith(".") for text in without):
             known = [text.removesuffix(".") for text in known]
             levels = [text.removesuffix(".") for text in levels]
     by_text = {category: place for place, category in enumerate(known)}
-    numbers = [_plain_number(category) for category in known]
+    numbers = [*map(_value_of, known)]
     counts = Counter(numbers)
     by_number = {number: place for place, number in enumerate(numbers) if number is not None and counts[number] == 1}
-    return np.array([by_text.get(level, by_number.get(_plain_number(level), -1)) for level in levels], np.int64)
+    return np.array([by_text.get(level, by_number.get(_value_of(level), -1)) for level in levels], np.int64)
 
 
 def unique_spellings(classes: Sequence[str], cells: Iterable[str]) -> dict[str, str]:
@@ -148,6 +148,10 @@ def unique_spellings(classes: Sequence[str], cells: Iterable[str]) -> dict[str, 
         texts_by_number.setdefault(_plain_number(text), []).append(text)
     texts = {name: texts_by_number.get(_plain_number(name), []) for name in classes if PLAIN_NUMBER.fullmatch(name)}
     return {name: own[0] for name, own in texts.items() if len(own) == 1 and own[0] != name}
+
+
+def _value_of(text: str) -> Any:
+    return {"false": 0.0, "true": 1.0}.get(text.lower(), _plain_number(text))
 
 
 def _plain_number(text: str) -> Any:

@@ -1,4 +1,4 @@
-"""The ways in which version 0.16.0 read tables, as the kept rules and the keys of the present format."""
+"""Converts the ways in which version 0.16.0 read tables, and its notes on privacy."""
 
 from __future__ import annotations
 
@@ -18,11 +18,12 @@ def run(facts: dict[str, Any]) -> dict[str, Any]:
     if "topology" not in facts:  # The run has not started.
         return facts
     rules = _renamed(facts) + (["drops_blank_rows"] if facts.get("protects") else [])
-    return facts | {"kept_rules": rules}
+    on_delta = {note: "large delta" for note in facts.get("notes", ()) if note.startswith("privacy.delta = ")}
+    return facts | {"kept_rules": rules, "note_codes": facts.get("note_codes", {}) | on_delta}
 
 
 def with_defaults(sections: dict[str, Any]) -> dict[str, Any]:
-    return sections | {"kept_rules": _renamed(sections)}
+    return sections | {"kept_rules": _renamed(sections), "keeps_middle": True}
 
 
 def _renamed(entries: dict[str, Any]) -> list[str]:

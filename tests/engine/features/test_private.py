@@ -453,7 +453,7 @@ def test_a_release_is_on_disk_before_its_noise_is_drawn(tmp_path, monkeypatch):
     for where, secure in (("plain", False), ("secure", True)):
         forced.clear()
         drawn.clear()
-        run(tmp_path, where, privacy={"secure_noise": secure}, rounds=6)
+        run(tmp_path, where, privacy={"secure_noise": secure}, rounds=6, checkpoint={"minutes": 0})
         releases = list(range(1, 7))
         assert [entries for entries, _ in drawn] == releases
         assert len(drawn) == 6
