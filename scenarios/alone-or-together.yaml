@@ -9,6 +9,7 @@ seeds: 3
 topology: {kind: server, n: 8}
 problem:
   kind: module
+  seed: 0  # All runs start from these weights.
   model: softmax
   data: {kind: digits, normalise: columns}
   partition: {kind: dirichlet, alpha: 1, min_size: 20, held_out: 0.6, seed: 0}

@@ -3,7 +3,7 @@ name: cifar10-resnet20
 claim: >-
   The fewer classes a node has, the worse is the mean model of decentralised SGD. CIFAR-10 on a ring of 16 nodes, with
   labels distributed by Dirichlet 10, 1 and 0.1 as in Lin, Karimireddy, Stich & Jaggi (ICML 2021, arXiv 2102.04761),
-  here with ResNet-20 and batch norm. 300 epochs with batches of 32 per node are 29,400 rounds. For a GPU
+  here with ResNet-20 and batch norm, whose running statistics stay on their nodes. For a GPU
   (engine.device=cuda). It has not been run at full length yet. It needs the file cifar10.npz next to it, with the
   arrays train_images [50000, 3, 32, 32] (bytes), train_labels, test_images and test_labels; the short form uses
   synthetic images.
@@ -13,15 +13,17 @@ problem:
   model: resnet
   dtype: float32
   augment: crop_and_flip
+  local: [running_statistics]
+  l2: 1.0e-4
   data: {kind: npz, file: cifar10.npz, features: train_images, label: train_labels, test: [test_images, test_labels]}
   partition: {kind: dirichlet, alpha: 1, min_size: 32}
 algorithm:
   kind: decentralized_sgd
-  eta: {kind: step, from: 0.1, at: [0.5, 0.75], factor: 0.1, warm_up: 490}
-  optimiser: {kind: sgd, momentum: 0.9, nesterov: true, weight_decay: 1.0e-4}
+  lr: {kind: step, from: 0.1, at: [0.5, 0.75], factor: 0.1, warm_up: 5 epochs}
+  optimiser: {kind: sgd, momentum: 0.9, nesterov: true}
   batch: {size: 32, kind: epoch}
-schedule: {horizon: 29400}
-record: {every: 980, metrics: [test_accuracy, test_loss, consensus]}
+schedule: {horizon: 300 epochs}
+record: {every: 10 epochs, metrics: [train_loss, test_accuracy, test_loss, consensus]}
 keep: {best: test_accuracy}
 variants:
   Dirichlet 10: {problem.partition.alpha: 10}
@@ -32,6 +34,6 @@ short:
   problem.partition.min_size: 4
   problem.arguments: {depth: 1, width: 4}
   algorithm.batch.size: 4
-  algorithm.eta.warm_up: 1
+  algorithm.lr.warm_up: 1
   schedule.horizon: 4
   record.every: 2

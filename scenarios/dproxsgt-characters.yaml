@@ -14,6 +14,7 @@ seeds: 3
 topology: {kind: ring, n: 8}
 problem:
   kind: module
+  seed: 0  # All runs start from these weights.
   model: transformer
   data: {kind: python_docs, sequence: 32, held_out: 0.02}
   partition: {kind: sorted}

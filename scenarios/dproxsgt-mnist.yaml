@@ -12,6 +12,7 @@ seeds: 3
 topology: {kind: ring, n: 5}
 problem:
   kind: module
+  seed: 0  # All runs start from these weights.
   model: lenet5
   data: {kind: mnist, held_out: 0.02, mean: 0.1307, deviation: 0.3081}
   partition: {kind: sorted}

@@ -10,6 +10,7 @@ seeds: 2
 topology: {kind: server, n: 20}
 problem:
   kind: module
+  seed: 0  # All runs start from these weights.
   hidden: [32]
   data: {kind: fashion_mnist, held_out: 0.1}
   partition: {kind: shards, shards: 2, seed: 0}

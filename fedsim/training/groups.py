@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import torch
 
 from fedsim.algorithms.diloco import DiLoCo
+from fedsim.algorithms.gradient_method import WithCorrection, growth
 from fedsim.algorithms.on_gradients import WithEta
 from fedsim.algorithms.optimisers import SGD, Adam, Muon
 from fedsim.algorithms.spaces import step_key
@@ -57,6 +58,7 @@ class Groups:
         step_key: dotted key of the method's step size, or None if `lr` cannot change it.
         current: the values of each group in the latest step.
         pinned: the values that this round has read, or None.
+        last_step: the step size that the last round has read, or 0.
         update: applies the method's optimiser to each group, or None if it has none or has schedules of its own.
     """
 
@@ -92,6 +94,7 @@ class Groups:
 
         self.current: list[Scheduled] = []
         self.pinned: list[Scheduled] | None = None
+        self.last_step = 0.0
         self._decays: list[float] = []
         self._group_of_tensor: list[int] = []
         self._parameter_ids: set[int] | None = None
@@ -175,6 +178,8 @@ class Groups:
             optimiser_members["step"] = self._property("step")
         elif self.step_key:
             members[self.step_key] = self._property("step", self.step_key)
+            if isinstance(algorithm, WithCorrection):
+                members["_step_growth"] = property(lambda method: growth(self.last_step, method.step))
 
         if self.update:
             names = ("momentum",) * ("momentum" in self.defaults) + ("beta1", "beta2") * ("betas" in self.defaults)

@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fedsim.algorithms.gradient_method import WithCorrection
 from fedsim.algorithms.sgd import DecentralizedSGD
 from fedsim.api.algorithm import SyncAlgorithm
 from fedsim.engine.feature import Bound, Feature, Run
@@ -138,12 +139,15 @@ class RoundsDriver:
         saved = {"round": np.array([self.round, self._round_start.draws]), **count_arrays(self.counts)}
         if self._round_start.pinned_before_gradients is not None:
             saved["groups"] = np.array(self._round_start.pinned_before_gradients)
+        if isinstance(self._algorithm, WithCorrection):
+            saved["last step"] = np.array([self._groups.last_step])
         with self._round_start.statistics_restored():
             fields = self._runner.fields()
         return saved | saved_fields(fields, self._runner.first_state, self._method.layout.lo)
 
     def load(self, saved: dict[str, NDArray]) -> None:
         self._groups.pinned = None
+        self._groups.last_step = saved.pop("last step", np.zeros(1)).item()
         problem = self._method.problem
         if "start" not in saved:
             # The saved state replaces the model, so any point of the right shape will do.
@@ -283,6 +287,8 @@ class _RoundStart(Feature):
 
     def begin_round(self, k: int) -> None:
         self._remember_state()
+        if self._groups.pinned:
+            self._groups.last_step = self._groups.pinned[0].step
         self._groups.pinned = self.resumed_values
         self.resumed_values = None
 

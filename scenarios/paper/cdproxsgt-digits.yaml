@@ -12,6 +12,7 @@ seeds: 3
 topology: {kind: ring, n: 5}
 problem:
   kind: module
+  seed: 0  # All runs start from these weights.
   data: {kind: digits, normalise: columns, held_out: 0.2}
   partition: {kind: sorted}
   hidden: [32]

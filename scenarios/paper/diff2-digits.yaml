@@ -12,6 +12,7 @@ data_seed: 0
 topology: {kind: server, n: 10}
 problem:
   kind: module
+  seed: 0  # All runs start from these weights.
   hidden: [10]
   activation: softplus
   initial: uniform

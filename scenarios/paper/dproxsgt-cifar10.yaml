@@ -20,14 +20,13 @@ problem:
   composite: {kind: l1, weight: 5.0e-5}
 start: {kind: problem}
 algorithm: {kind: dproxsgt, eta: 0.02, batch: {size: 64, kind: epoch}, clip: 10}
-schedule: {horizon: 78000}
-record: {every: 1560, metrics: [test_accuracy, node_test_accuracy, test_loss, consensus]}
+schedule: {horizon: 500 epochs}
+record: {every: 10 epochs, metrics: [test_accuracy, node_test_accuracy, test_loss, consensus]}
 variants:
   all-reduce: {algorithm: {kind: allreduce_sgd, eta: 0.02, batch: {size: 64, kind: epoch}, clip: 10}}
   DProxSGT: {}
   DEEPSTORM: {algorithm: {kind: deepstorm, eta: 0.02, beta: 0.8, batch: {size: 64, kind: epoch}, clip: 10}}
-  large batches:
-    {algorithm.eta: 0.1, algorithm.batch.size: 512, schedule.horizon: 9500, record.every: 190}
+  large batches: {algorithm.eta: 0.1, algorithm.batch.size: 512}
   CDProxSGT, top 40 %:
     problem.composite: null
     algorithm:

@@ -6,6 +6,7 @@ claim: >-
 topology: {kind: server, n: 10}
 problem:
   kind: module
+  seed: 0  # All runs start from these weights.
   hidden: [16]
   data: {kind: digits, normalise: columns, held_out: 0.2}
   weights: uniform
@@ -31,4 +32,4 @@ baselines:
     fedavgm: {algorithm.optimiser.step: 0.258, algorithm.server.step: 5.06, algorithm.server.momentum: 0.172, algorithm.optimiser.step.decay: none}
     fedadam: {algorithm.optimiser.step: 0.5, algorithm.server.step: 0.0576, algorithm.optimiser.step.decay: none}
   unsettled: []
-  task: x2f0b868d52
+  task: xd363e23f87

@@ -7,6 +7,7 @@ topology: {kind: ring, n: 5}
 rates: {kind: uniform}
 problem:
   kind: module
+  seed: 0  # All runs start from these weights.
   hidden: [16]
   data: {kind: digits, normalise: columns, held_out: 0.2}
   weights: uniform
@@ -51,4 +52,4 @@ baselines:
     dfedavg: {algorithm.eta: 2.14, algorithm.momentum: 0.551}
     extragradient: {algorithm.eta: 0.322}
   unsettled: [gossip_sgd]
-  task: x8e615b93be
+  task: x367264ed65

@@ -106,7 +106,7 @@ PRIVATE = {"problem": TABLE, "privacy": {"epsilon": 1, "delta": 1e-5}}
             SGD | {"clip": 1, "batch": {"size": 2}},
             {"algorithm.kind": "gossip_sgd", "algorithm.lr": 0.1},
             {},
-            "gossip_sgd: a new algorithm.kind removes the other keys: batch, clip.",
+            "gossip_sgd: a new algorithm.kind removes the other keys: clip.",
         ),
         (SGD | {"batch": {"size": 2}}, {"algorithm": {"kind": "extra"}}, {}, "removes the other keys: batch."),
         (

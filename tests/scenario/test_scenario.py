@@ -466,10 +466,12 @@ def test_the_schema_accepts_custom_quantities_in_stop():
 
 
 @pytest.mark.parametrize("file", SCENARIOS, ids=lambda f: f.stem)
-def test_shipped_scenarios_load_and_name_the_schema(file):
+def test_shipped_scenarios_load_and_name_the_schema(file, monkeypatch):
     """Every shipped scenario is valid in its long and short form, states a claim, and names the schema for editors."""
     first = file.read_text().splitlines()[0]
     assert first.startswith("# yaml-language-server: $schema=")
+    # Lengths in epochs need the records, which the user must supply for the full size.
+    monkeypatch.setattr("fedsim.scenario.epochs.count_records", lambda run, n: np.full(n, 1000))
     assert load_study(file).claim
     load_study(file, short=True)
 

@@ -133,9 +133,7 @@ def test_settings_that_a_variant_lost_with_the_kind_are_named(tmp_path):
         "schedule": {"horizon": 1},
         "variants": {"one": {}, "two": {"algorithm.kind": "scaffold", "algorithm.optimiser": local["optimiser"]}},
     }
-    note = (
-        "scaffold: a new algorithm.kind removes the other keys: batch, epochs, participants. Repeat them in the variant"
-    )
+    note = "scaffold: a new algorithm.kind removes the other keys: epochs, participants. Repeat them in the variant"
     one, two = fedsim.check(given)
     assert note not in one["warnings"]
     assert note in two["warnings"]
