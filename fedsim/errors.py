@@ -249,3 +249,9 @@ class Stopped(BaseException):
     def _render_traceback_(self) -> list[str]:
         """Show in IPython how to resume the run, because the cell has no result."""
         return [f"Stopped: {self} (folder = {str(folder_of(self) or '')!r}; continue with fedsim.resume)"]
+
+
+def advice_to_install(extra: str = "") -> str:
+    """Return the sentence on a missing package. Its bare name could give a version that breaks the other packages."""
+    target = f'".[{extra}]"' if extra else "."
+    return f"Run `pip install {target}` in the folder of fedsim's source"

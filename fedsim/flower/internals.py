@@ -14,7 +14,7 @@ from importlib.metadata import PackageNotFoundError, version
 from typing import Any
 from unittest.mock import patch
 
-from fedsim.errors import InputError
+from fedsim.errors import InputError, advice_to_install
 
 # Some versions of flwr report every use to a server of its authors.
 os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
@@ -41,7 +41,7 @@ def _import_first(*places: str) -> Any:
 try:
     VERSION = version("flwr")
 except PackageNotFoundError as error:
-    raise InputError("problem.kind: Flower apps need the package flwr. Run `pip install flwr`") from error
+    raise InputError(f"problem.kind: Flower apps need the package flwr. {advice_to_install('flower')}") from error
 
 Message = _import_first("flwr.app:Message", "flwr.common:Message")
 RecordDict = _import_first("flwr.app:RecordDict", "flwr.common:RecordDict")

@@ -11,7 +11,7 @@ from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 
-from fedsim.errors import InputError
+from fedsim.errors import InputError, advice_to_install
 from fedsim.files import user
 
 NAMES = ("mpirun", "mpiexec", "mpirun.openmpi", "mpiexec.mpich", "mpiexec.hydra")
@@ -67,7 +67,7 @@ def mpi_advice() -> str:
     The MPI from PyPI is only recommended if there is no other one, because its `mpirun` would hide that of a cluster.
     """
     if find_spec("mpi4py") is None:
-        return "Install mpi4py: pip install mpi4py"
+        return f"mpi4py is missing. {advice_to_install('mpi')}"
     if candidates():
         return (
             f"An MPI is installed ({candidates()[0]}): load its module if this is a cluster, so that mpi4py finds its"

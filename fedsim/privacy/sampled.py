@@ -11,7 +11,7 @@ import math
 from functools import lru_cache
 from typing import Any
 
-from fedsim.errors import InputError
+from fedsim.errors import InputError, advice_to_install
 from fedsim.privacy.gaussian import epsilon_of
 
 Events = tuple[tuple[float, float, int], ...]
@@ -38,7 +38,7 @@ def epsilon_of_events(events: Events, delta: float, relation: str, refines: bool
     try:
         from dp_accounting.pld.privacy_loss_distribution import identity
     except ModuleNotFoundError:
-        raise InputError("Poisson sampling needs the package dp-accounting. Run `pip install dp-accounting`") from None
+        raise InputError(f"Poisson sampling needs the package dp-accounting. {advice_to_install('dp')}") from None
     occurring = tuple((z, rate, count) for z, rate, count in events if rate and count)
     grid = _grid(occurring) if refines else GRID
     losses = identity(value_discretization_interval=grid)

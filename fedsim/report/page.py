@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from fedsim.columns import column_of
-from fedsim.errors import InputError, counted
+from fedsim.errors import InputError, advice_to_install, counted
 from fedsim.files import UNNAMED, writing
 from fedsim.report import comparison, pictures, protected, reproduce, runs, sources, sweeps
 from fedsim.report.data import page_data
@@ -321,7 +321,7 @@ def _bokeh() -> str:
     """
     package = find_spec("bokeh")
     if package is None or package.origin is None:
-        raise InputError("report: the page needs Bokeh. Install it with `pip install bokeh`")
+        raise InputError(f"report: the page needs Bokeh. {advice_to_install()}")
     folder = Path(package.origin).parent / "server" / "static" / "js"
     text = "\n".join((folder / name).read_text(encoding="utf-8") for name in ("bokeh.min.js", "bokeh-api.min.js"))
     # The text goes into a `<script>` element, in which the HTML parser would react to these two sequences.

@@ -298,7 +298,7 @@ def test_apps_that_cannot_start_are_reported(entry, code, message, tmp_path):
 @pytest.mark.skipif(find_spec("flwr") is not None, reason="flwr is installed")
 def test_without_flwr_the_error_says_how_to_install_it(tmp_path):
     """Nothing else of fedsim needs flwr."""
-    with pytest.raises(InputError, match="pip install flwr"):
+    with pytest.raises(InputError, match=r'pip install "\.\[flower\]"'):
         play(tmp_path / "run")
 
 

@@ -74,7 +74,7 @@ def test_processes_that_mpi_does_not_connect_are_refused():
 def test_an_mpi_is_recommended_only_where_there_is_none(monkeypatch):
     """The one from PyPI would hide a cluster's own `mpirun`."""
     monkeypatch.setattr(launchers, "find_spec", lambda name: None)
-    assert launchers.mpi_advice() == "Install mpi4py: pip install mpi4py"
+    assert 'pip install ".[mpi]"' in launchers.mpi_advice()
     monkeypatch.setattr(launchers, "find_spec", lambda name: name)
     for paths, advised in ((["/opt/mpi/bin/mpirun"], False), ([], True)):
         monkeypatch.setattr(launchers, "candidates", lambda paths=paths: paths)
@@ -90,7 +90,7 @@ def test_doctor_names_what_is_missing(monkeypatch):
     lines = []
     facts = doctor.examine(lines.append)
     assert facts["jobs"] == {"mpi": False, "torch": False}
-    assert facts["problems"][0] == "fedsim-of-nobody is missing: pip install fedsim-of-nobody"
+    assert facts["problems"][0].startswith("fedsim-of-nobody is missing. Run `pip install .`")
     assert "problem: torch: two processes cannot exchange bytes" in lines
 
 

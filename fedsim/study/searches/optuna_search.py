@@ -18,7 +18,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from fedsim.errors import InputError
+from fedsim.errors import InputError, advice_to_install
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tuning import score_at, score_of
 from fedsim.results.folder import read_facts, to_json, write_facts
@@ -242,7 +242,7 @@ def quiet_optuna() -> Iterator[ModuleType]:
     try:
         import optuna
     except ImportError:
-        raise InputError("select.trials: a search needs Optuna. Install fedsim with the extra `tune`") from None
+        raise InputError(f"select.trials: a search needs Optuna. {advice_to_install('tune')}") from None
     level = optuna.logging.get_verbosity()
     optuna.logging.set_verbosity(optuna.logging.ERROR)
     try:
