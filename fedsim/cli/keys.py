@@ -7,12 +7,12 @@ import re
 from collections.abc import Sequence
 from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
 from types import UnionType
-from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from pydantic.fields import FieldInfo
 
 from fedsim.api.frozen import field_values
-from fedsim.components.declared_keys import kinds_of
+from fedsim.components.declared_keys import annotations_of, kinds_of
 from fedsim.components.factory import Registered
 
 WORDS_BY_TYPE = {int: "whole number", float: "number", bool: "true | false", str: "text"}
@@ -53,7 +53,7 @@ def keys_of_section(cls: type) -> list[Key]:
     """Return the keys of a section, required ones first. A `kind` with a single value is left out."""
     if not is_dataclass(cls):
         return []
-    types = get_type_hints(cls, include_extras=True)
+    types = annotations_of(cls)
     meanings = _meanings(cls)
     has_one_kind = len(get_args(types.get("kind"))) == 1  # as in `kind: Literal["sgd"]`
 

@@ -2,31 +2,23 @@
 
 from __future__ import annotations
 
+from annotationlib import Format
 from collections.abc import Iterator
 from dataclasses import Field, fields, is_dataclass
 from typing import Any, get_args, get_type_hints
 
 from pydantic.fields import FieldInfo
 
-from fedsim.system.annotations import own_annotations
 from fedsim.system.class_caches import cache_by_class
 
 
 @cache_by_class
 def annotations_of(cls: type, include_extras: bool = True) -> dict[str, Any]:
-    """Return the evaluated annotations of a class. Evaluating them takes longer than building a component."""
-    try:
-        return get_type_hints(cls, include_extras=include_extras)
-    except NameError:
-        if not is_dataclass(cls):
-            raise
-    # A plain base such as `Problem` may name types that only a type checker imports. Its attributes are no keys.
-    hints = {}
-    for base in reversed(cls.__mro__):
-        if "__dataclass_fields__" in vars(base):
-            alone = type(base.__name__, (), {"__annotations__": own_annotations(base), "__module__": base.__module__})
-            hints |= get_type_hints(alone, include_extras=include_extras)
-    return hints
+    """Return the evaluated annotations of a class. Evaluating them takes longer than building a component.
+
+    A type that only a type checker imports stays a forward reference.
+    """
+    return get_type_hints(cls, include_extras=include_extras, format=Format.FORWARDREF)
 
 
 def fields_by_key(cls: type) -> dict[str, Field[Any]]:

@@ -24,3 +24,7 @@ def own_annotations(cls: type) -> dict[str, Any]:
         return inspect.get_annotations(cls)
     except NameError:
         return annotationlib.get_annotations(cls, format=annotationlib.Format.STRING)
+
+
+def advice_on_undefined(name: str) -> str:
+    return f"fedsim needs the type {name}, which is not defined at run time. Import it outside of `if TYPE_CHECKING`"
