@@ -16,7 +16,7 @@ import pyarrow.json
 from numpy.typing import NDArray
 
 from fedsim.data.readers.arff import arff_columns
-from fedsim.data.readers.arrow import arrow_columns, frame_columns
+from fedsim.data.readers.arrow import arrow_columns, frame_columns, is_saved_index
 from fedsim.data.readers.columns import column_by_column, with_text_as_objects
 from fedsim.data.readers.csv_layout import Request, Schema
 from fedsim.data.readers.csv_table import csv_columns
@@ -128,19 +128,20 @@ def has_markers(ending: str) -> bool:
 
 
 def index_columns(path: Path, ending: str) -> list[str]:
-    """Return the columns of an uncompressed Parquet or Feather file that were the index of a pandas frame."""
+    """Return the columns of a Parquet or Feather file that were the index of a pandas frame."""
     if ARROW.get(ending) not in ("parquet", "feather"):
         return []
     try:
-        with pyarrow.OSFile(str(path)) as file:
+        with opened(path, f"data.file: {path}") as file:
             is_parquet = ending == ".parquet"
             schema = (
                 import_module("pyarrow.parquet").read_schema(file) if is_parquet else pyarrow.ipc.open_file(file).schema
             )
-    except pyarrow.ArrowInvalid:
+    except pyarrow.ArrowException, OSError:  # The reader reports these.
         return []
     # A range of row numbers is stored as a dictionary, and has no column.
-    return [name for name in (schema.pandas_metadata or {}).get("index_columns", ()) if isinstance(name, str)]
+    names = (schema.pandas_metadata or {}).get("index_columns", ())
+    return [name for name in names if name in schema.names and not is_saved_index(name, position=-1)]
 
 
 def ending_of(path: Path) -> str:

@@ -12,12 +12,14 @@ _OF_LITERAL_COLUMNS = (
     "allows_ignored_weights",
     "guesses_from_cells",
 )
+_OF_STARTED_RUNS = "index_is_input", "spaced_booleans_are_text", "na_is_missing", "unties_parameters"
 
 
 def run(facts: dict[str, Any]) -> dict[str, Any]:
     if "topology" not in facts:  # The run has not started.
         return facts
     rules = _renamed(facts) + (["drops_blank_rows"] if facts.get("protects") else [])
+    rules += _OF_STARTED_RUNS
     on_delta = {note: "large delta" for note in facts.get("notes", ()) if note.startswith("privacy.delta = ")}
     return facts | {"kept_rules": rules, "note_codes": facts.get("note_codes", {}) | on_delta}
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import csv
 import re
 from dataclasses import replace
+from itertools import zip_longest
 from operator import methodcaller
 
 import numpy as np
@@ -18,6 +19,7 @@ from fedsim.formats.text import TUPLE, split_names, split_row, with_quoted_tuple
 from fedsim.topology.readers.listed import ListedGraph, graph_of_named_edges
 from fedsim.topology.readers.matrices import NO_LINK, of_matrix
 
+_GDF_DEFAULT = re.compile(r"\sdefault\s+['\"]?([^'\"]+)", re.IGNORECASE)
 _GDF_QUOTED_CELL = re.compile(
     r"""
     (?<![^,\n]) [ \t]*  # the start of a cell
@@ -228,21 +230,23 @@ def gdf(file: str, text: str) -> ListedGraph:
     """Read GDF of GUESS and Gephi: two tables with headers such as `nodedef>name VARCHAR,label VARCHAR`."""
     titles = dict[str, str]()
     edges = list[dict[str, str]]()
-    columns = list[str]()
+    columns, defaults = list[str](), list[str]()
     section = ""
     for cells in _gdf_rows(text):
         if header := re.match(r"(nodedef|edgedef)>\s*", cells[0]):
             section = header[1]
             definitions = [cells[0][header.end() :], *cells[1:]]
             columns = [definition.split()[0].lower() if definition else "" for definition in definitions]
+            defaults = [match[1] if (match := _GDF_DEFAULT.search(one)) else "" for one in definitions]
             continue
-        record = dict(zip(columns, cells, strict=False))
+        filled = (cell or default for cell, default in zip_longest(cells, defaults, fillvalue=""))
+        record = dict(zip(columns, filled, strict=False))
         if section == "nodedef":
             titles[cells[0]] = record.get("label") or cells[0]
         else:
             edges.append(record)
 
-    if not edges or not {"node1", "node2"} <= edges[0].keys():
+    if not edges or not all(edge.get("node1") and edge.get("node2") for edge in edges):
         raise InputError(f"{file}: a line 'edgedef>node1,node2' and edges below it are needed")
     ends = [(edge["node1"], edge["node2"]) for edge in edges]
     attribute_names = [name for name in edges[0] if name not in ("node1", "node2")]
