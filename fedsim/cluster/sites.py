@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.cluster.sections import Cluster, Links, SiteNetwork
-from fedsim.errors import InputError, few
+from fedsim.errors import Coded, InputError, code_of, few
 from fedsim.topology.physical_network import MOST_SITES, Network
 from fedsim.topology.topology import Topology, unmatched_names
 
@@ -135,7 +135,7 @@ def _sites_of_nodes(
     examples = few((f"{client} is at {site}" for client, site in zip(topology.clients, network.names, strict=True)), 5)
     unmatched = unmatched_names(topology.clients, network.names, "sites")
     note = f"cluster.network: clients and sites have different names, so they are paired by position: {examples}"
-    return np.arange(topology.n), [f"{note}{unmatched}, or set {key}"]
+    return np.arange(topology.n), [Coded(f"{note}{unmatched}, or set {key}", code_of(unmatched))]
 
 
 def _sites_from_edges(links: Links, topology: Topology, model_bytes: int) -> Sites | None:

@@ -23,6 +23,7 @@ from fedsim.system.moment import Moment
 from fedsim.system.named_arguments import keywords
 
 if TYPE_CHECKING:
+    from fedsim.api.algorithm import Algorithm
     from fedsim.engine.row_blocks import Models
     from fedsim.parallel.layout import Layout
 
@@ -80,6 +81,17 @@ def refuse_cut_gradient(problem: Problem, layout: Layout, models: Models | None 
         )
         error.on_all_ranks = True
         raise error
+
+
+def refuse_network_without_gradient(problem: Problem, algorithm: Algorithm) -> None:
+    """Raise an InputError if a method that takes a network's gradients would only get zeros."""
+    from fedsim.algorithms.own_client import OwnClient
+    from fedsim.problems.build import network_of
+
+    # A custom client computes its own loss.
+    has_other_source = isinstance(algorithm, OwnClient) or getattr(algorithm, "uses_values", False)
+    if not has_other_source and (network := network_of(problem)):
+        network.refuse_missing_gradient()
 
 
 def _cut_of(problem: Problem, formula: Formula, node: Nodes, x: torch.Tensor, direction: torch.Tensor) -> str:
