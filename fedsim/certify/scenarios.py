@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -77,7 +77,8 @@ def _cases_of_scenario(file: str, overrides: list[str], *, changing: bool, short
     for run in study.runs:
         first_runs.setdefault(run.variant, run)
     built_sections: dict[str, Any] = {}
-    return [read(prepare(run, shared=built_sections), changing) for run in first_runs.values()]
+    runs = [replace(run, is_whitened=False) for run in first_runs.values()]  # A certificate is about the given problem.
+    return [read(prepare(run, shared=built_sections), changing) for run in runs]
 
 
 def _case_of_method(

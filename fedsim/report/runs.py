@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.columns import COUNTS
 from fedsim.errors import few
-from fedsim.report.parts import Table, median_with_quartiles, setting_text, text_of
+from fedsim.report.parts import Table, capitalised, median_with_quartiles, setting_text, text_of
 from fedsim.results.comparison.curves import outcome_summary, variants
 from fedsim.results.comparison.grouping import dotted_items
 from fedsim.results.ending import OUTCOMES
 from fedsim.results.labels import published_name
-from fedsim.results.result_line import state_of
+from fedsim.results.result_line import state_of, whitening_text
 
 if TYPE_CHECKING:
     from fedsim.results.facts import ProblemFacts
@@ -132,6 +132,8 @@ def costs(result: Result | StudyResult) -> Table | None:
         " wire_bytes is the traffic between the processes of this job. Wall seconds were measured on this machine,"
         " without compilation and observation."
     ]
+    if sizes := next((run.facts["whitened"] for run in result.runs if "whitened" in run.facts), None):
+        notes.append(f"{capitalised(whitening_text(sizes))}.")
     if any(run.status != "finished" for run in result.runs):
         notes.append("For runs that did not finish, the table shows their costs so far.")
     return Table("Totals of each variant", ["variant", "runs", *nonzero_costs], rows, notes)

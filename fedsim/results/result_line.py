@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -78,6 +79,14 @@ def verdicts_of(run: Any) -> list[str]:
     stop = run.settings.get("stop") or {}
     goals = [name for name in stop if run.has(name) and column_of(name).kind == "metric" and cause != "goal"]
     return verdicts + [f"missed the goal {stop[name]:g}: {name} is {as_text(name, run.last(name))}" for name in goals]
+
+
+def whitening_text(sizes: Mapping[str, int]) -> str:
+    """Return what the entry `whitened` of `run.json` says, without a full stop."""
+    return (
+        f"the method's steps and constants refer to {sizes['columns']:,} whitened columns. Apart from its costs, the"
+        f" nodes sum a matrix of {sizes['numbers']:,} numbers once"
+    )
 
 
 def _units_of(metric: str, fitted: Any) -> tuple[float, str]:

@@ -34,6 +34,7 @@ def test_a_job_has_the_end_and_the_digest_of_one_process(file, method, launchers
     assert cli("run", "s.yaml", "--no-plot", "--folder", "alone", cwd=tmp_path).returncode == code
     alone = fedsim.load(tmp_path / "alone")
     assert alone.ending.cause == ("gave up" if code else "converged")
+    assert ("whitened" in alone.facts) == (not code)
     for kind in launchers:
         job = launch(kind, 2, "run", "s.yaml", "--no-plot", "--folder", kind, cwd=tmp_path)
         assert job.returncode == code, job.stderr
