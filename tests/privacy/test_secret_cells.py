@@ -146,6 +146,7 @@ def test_a_new_run_of_an_old_folder_reads_each_cell_by_itself_but_the_old_run_ke
     assert set(new.rules.facts()["kept_rules"]) == {
         *("allow_in_seed", "slow_optimum", "stretches_every_unit", "returns_last_point", "allows_ignored_weights"),
         *("names_break_ties", "scales_rounding_errors", "amounts_are_categories", "ignores_category_type"),
+        "drops_close_columns",
     }
 
 

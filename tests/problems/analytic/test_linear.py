@@ -354,7 +354,7 @@ def test_right_losses_pass_the_checks():
 @pytest.mark.parametrize(
     ("given", "algorithm", "metric", "message"),
     [
-        (section("poisson", l2=1), "nids", "loss", "poisson declares no finite bounds .* set problem.L"),
+        (section("poisson", l2=1), "admm", "loss", "poisson declares no finite bounds .* set problem.L"),
         (section(QUANTILE, l2=1), "dadao", "loss", "quantile has a kink; set problem.L"),
         (section(QUANTILE, l2=1), None, "distance", r"\(the loss quantile has a kink\). Remove it\."),
         (section("squared_sigmoid", TUMOURS, BENIGN, l2=1), "dadao", "loss", "not declare a curvature of 0 or more"),
