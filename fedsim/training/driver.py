@@ -91,10 +91,11 @@ def _is_same_on_all_ranks(values: torch.Tensor, method: Method) -> bool:
     return len(set(method.layout.transport.gather_objects(digest))) == 1
 
 
-def averaged(row: torch.Tensor, method: Method) -> torch.Tensor:
+def averaged(row: torch.Tensor, method: Method, weight: float = 1.0) -> torch.Tensor:
     """Return the mean of all ranks' models, but keep this rank's personal layers. All ranks call this.
 
     `row [dim + buffers]` is this rank's model: its parameters, followed by its running statistics (the buffers).
+    The mean of all ranks' `weight` is 1.
     """
     problem = method.problem
     mean = row.clone()
@@ -104,5 +105,5 @@ def averaged(row: torch.Tensor, method: Method) -> torch.Tensor:
     for shared in (shared_parameters, shared_buffers):
         # Clients of a server already have the same model, which a slow link need not carry again.
         if not _is_same_on_all_ranks(row[shared], method):
-            mean[shared] = total(row[None, shared], method.layout) / problem.n
+            mean[shared] = total(weight * row[None, shared], method.layout) / problem.n
     return mean

@@ -306,8 +306,9 @@ class Optimizer(torch.optim.Optimizer):
         yield from self._driver.batches(loader)
 
     def eval(self, own: bool = False) -> None:
-        """Load the trained model after the last complete round, until `train` is called. All ranks call this.
+        """Load the trained model, until `train` is called. All ranks call this.
 
+        Within a round, this is the mean of the nodes' models after their local steps so far.
         If the script has loaded or changed the weights since the last step, they stay in the model.
 
         Args:
@@ -316,7 +317,8 @@ class Optimizer(torch.optim.Optimizer):
         """
         call = "optimizer.eval(own=True)" if own else "optimizer.eval()"
         # Wait for all ranks. If one makes a different call, the error shows this label, with advice on the usual cause.
-        lrs = self._job.meet(f"{call} ({UNEQUAL_LOADERS})", [float(group["lr"]) for group in self.param_groups])
+        report = [float(group["lr"]) for group in self.param_groups], self._driver.n_unsaved_gradients
+        lrs, n_open_steps = zip(*self._job.meet(f"{call} ({UNEQUAL_LOADERS})", report), strict=True)
         if self._has_one_state and any(other != lrs[0] for other in lrs):
             warnings.warn(
                 f"lr: the ranks have {[lr[0] for lr in lrs]}, so their models drift apart. Step the scheduler alike on"
@@ -324,7 +326,30 @@ class Optimizer(torch.optim.Optimizer):
                 FedsimWarning,
                 stacklevel=2,
             )
+        if any(n_open_steps) and self._has_local_models(own):
+            self._model.begin_evaluation(self._local_model(own))
+            return
+        if any(n_open_steps) and hasattr(self._method.algorithm, "local_steps"):
+            warnings.warn(
+                f"{call}: the model is that after round {self.round}, without the last {max(n_open_steps)} local steps,"
+                " which this method can only combine at the end of a round. Take a multiple of a round's steps",
+                FedsimWarning,
+                stacklevel=2,
+            )
         self._model.begin_evaluation(self._driver.output() if own else self._common_model())
+
+    def _has_local_models(self, own: bool) -> bool:
+        """Return whether the points within a round are the nodes' versions of the model that `eval` loads."""
+        algorithm = self._method.algorithm
+        # With several models, the point may belong to any of them. A mean would bypass a robust rule.
+        is_robust = getattr(algorithm, "robust", None) is not None
+        return hasattr(algorithm, "local_steps") and not algorithm.models() and (own or not is_robust)
+
+    def _local_model(self, own: bool) -> torch.Tensor:
+        """Return this node's present point with its statistics, or the mean of all nodes. All ranks call this."""
+        point, statistics, _ = self._driver.request
+        row = point.cpu() if statistics is None else torch.cat([point.cpu(), statistics.cpu()])
+        return row if own else averaged(row, self._method, float(self._method.problem.scale[self.rank]))
 
     @property
     def _has_one_state(self) -> bool:
@@ -407,16 +432,9 @@ class Optimizer(torch.optim.Optimizer):
         self._checkpoint_folder = folder
 
     def _end_training(self) -> None:
-        """Load the trained model at the end of a trainer's loop, and warn of an unfinished round."""
+        """Load the trained model at the end of a trainer's loop."""
         self._has_callback = False
         self.eval()
-        if unsaved := self._driver.n_unsaved_gradients:
-            warnings.warn(
-                f"optimizer: the training has ended within a round. The model is that after round {self.round}, without"
-                f" the last {unsaved} local steps. Choose a number of steps that is a multiple of a round",
-                FedsimWarning,
-                stacklevel=2,
-            )
 
     def _identity(self) -> dict[str, Any]:
         """Return the values that must not differ between a checkpoint and the optimiser that loads it."""

@@ -1,7 +1,7 @@
 """Runs a synchronous method for a training loop.
 
 The engine of simulations runs on a second thread, which waits inside `Problem.gradient`. A coroutine cannot be saved,
-so models, counts and checkpoints belong to the last complete round. After a checkpoint is loaded, the next round starts
+so counts and checkpoints belong to the last complete round. After a checkpoint is loaded, the next round starts
 again.
 """
 

@@ -167,9 +167,9 @@ def tiny_jobs(rank):
         assert_equal(saved_weights(f"{folder}/final"), saved_weights(trainer.state.best_model_checkpoint))
 
     trainer = trainer_of("unfinished", max_steps=7)
-    with pytest.warns(UserWarning, match="after round 2, without the last 1 local steps"):
-        trainer.train()
-    assert_equal(weights(trainer), saved_weights("unfinished/checkpoint-6"))
+    trainer.train()
+    after_round = saved_weights("unfinished/checkpoint-6")
+    assert not any(torch.equal(after_round[key], value) for key, value in weights(trainer).items() if "lora_B" in key)
     with pytest.warns(UserWarning, match=r"Add fedsim.training.huggingface.FedsimCallback\(\)"):
         trainer_of("without", max_steps=3, callback=False).train()
     return final

@@ -97,8 +97,7 @@ def jobs_on_two_ranks(rank):
     assert result["loss"] == pytest.approx(float(saver.best_model_score), rel=1e-12)
     assert not torch.equal(flat(module.network), final)
 
-    with pytest.warns(UserWarning, match="after round 1, without the last 2 local steps"):
-        fitted("unfinished", {}, max_epochs=1)
+    fitted("unfinished", {}, max_epochs=1)  # Its model includes the open round, so there is no warning.
     with pytest.warns(UserWarning, match=r"Add fedsim.training.lightning.FedsimCallback\(\)"):
         fitted("without", {}, method=GOSSIP, max_epochs=1, callback=False)
     return final

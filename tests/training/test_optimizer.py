@@ -3,7 +3,6 @@
 import copy
 import random
 from dataclasses import dataclass
-from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
@@ -184,22 +183,30 @@ def test_a_closure_gets_the_same_random_numbers_for_one_batch():
 
 
 def test_an_evaluation_in_a_round_changes_nothing():
-    """`eval` shows the last complete round with its statistics, and `train` returns to the local step."""
+    """`eval` shows the model with the steps of the open round, and `train` returns to the local step."""
     algorithm = {"kind": "fedavg", "lr": 0.1, "local_steps": 2}
     models = [network(norm=True), network(norm=True)]
     for evaluates, model in enumerate(models):
         optimizer = fedsim.Optimizer(model, algorithm, "server")
-        shown = [flat(model)]
         for batch in BATCHES:
             step(model, optimizer, batch)
             if evaluates:
+                trained = flat(model)
                 optimizer.eval()
-                shown.append(flat(model))
+                assert torch.equal(flat(model), trained)
                 with pytest.raises(fedsim.InputError, match=r"Call optimizer.train\(\)"):
                     optimizer.step()
                 optimizer.train()
     assert torch.equal(flat(models[0]), flat(models[1]))
-    assert [torch.equal(a, b) for a, b in pairwise(shown)] == [True, False] * 3
+
+
+@pytest.mark.parametrize("keys", [{"kind": "ditto"}, {"kind": "fedavg", "robust": "median"}])
+def test_an_evaluation_warns_if_it_cannot_include_the_open_round(keys):
+    model = network()
+    optimizer = fedsim.Optimizer(model, keys | {"lr": 0.1, "local_steps": 3}, "server")
+    step(model, optimizer, BATCHES[0])
+    with pytest.warns(UserWarning, match="after round 0, without the last 1 local steps"):
+        optimizer.eval()
 
 
 def test_a_state_from_the_middle_of_a_round_warns_and_restarts_the_round():

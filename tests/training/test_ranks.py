@@ -193,3 +193,22 @@ def test_accelerated_mixing_gives_the_model_of_a_simulation(tmp_path):
             schedule={"horizon": 3},
         )
         assert torch.allclose(models.mean(dim=0), flat(run.model()), atol=1e-12, rtol=0) == is_equal
+
+
+def open_round(rank):
+    model = network()
+    optimizer = fedsim.Optimizer(model, {"kind": "diloco", "lr": 0.1}, "server", records=10 + 20 * rank)
+    for _ in range(2):
+        step(model, optimizer, RECORDS[rank])
+    local = flat(model)
+    optimizer.eval()
+    shown = flat(model)
+    optimizer.train()
+    return local, shown, flat(model)
+
+
+def test_an_evaluation_within_a_round_has_the_weighted_mean_of_the_local_models(tmp_path):
+    (first, shown, resumed), (second, also_shown, _) = returned(open_round, 2, tmp_path)
+    torch.testing.assert_close(shown, first / 4 + 3 * second / 4)
+    assert torch.equal(shown, also_shown)
+    assert torch.equal(resumed, first)
