@@ -235,6 +235,21 @@ def test_a_model_without_its_adapter_is_the_base_model(family, tmp_path):
     assert torch.equal(logits_of(model.unload()), expected)
 
 
+def test_an_adapter_that_follows_the_balancers_is_saved_with_their_biases(tmp_path):
+    base = tiny("Mixtral")
+    balancers = fedsim.moe.balance(base, bias_rule="prop", bias_update_rate=0.05)
+    model = with_lora(base)
+    train(model, balancers)
+    trained_biases = biases(balancers).clone()
+    model.save_pretrained(tmp_path)
+    again = fedsim.moe.balance(with_lora(tiny("Mixtral")), bias_rule="prop")
+    again.load(tmp_path)
+    assert trained_biases.any()
+    assert torch.equal(biases(again), trained_biases)
+    model.unload()
+    assert not biases(balancers).any()
+
+
 def test_a_loaded_state_does_not_become_the_base():
     """The biases of a checkpoint belong to its adapter, even if they are loaded before the first pass."""
     trained_model, model = with_lora(tiny("Olmoe")), with_lora(tiny("Olmoe"))
