@@ -197,3 +197,22 @@ def test_a_stored_scenario_of_dadao_keeps_its_start_and_its_nu(version, tmp_path
 def test_a_stored_dadao_only_gets_theorem4_with_a_common_start(start, init, tmp_path):
     sections = {"problem": {"kind": "quadratic"}, "algorithm": {"kind": "dadao", "init": "auto"}, "start": start}
     assert with_defaults_of(1, sections, tmp_path)["algorithm"] == {"kind": "dadao", "init": init, "nu": "theorem4"}
+
+
+@pytest.mark.parametrize(("kind", "weights"), [("fedavg", "samples"), ("dproxsgt", "uniform")])
+def test_a_later_default_of_a_class_does_not_change_a_stored_scenario(kind, weights, tmp_path, monkeypatch):
+    """Today's classes get other defaults. A custom subclass keeps what it has inherited, too."""
+    from fedsim.components.registry import find
+
+    for name, key, value in (kind, "weighs_samples", weights != "samples"), ("dadao", "nu", 1), ("fzoos", "preset", ""):
+        monkeypatch.setattr(find("algorithm", name, tmp_path), key, value)
+    parent = find("algorithm", kind, tmp_path)
+    text = f"from {parent.__module__} import {parent.__name__}\nclass Mine({parent.__name__}): pass\n"
+    (tmp_path / "mine.py").write_text(text)
+    table = {"problem": {"kind": "logistic", "data": {"kind": "csv", "file": "t.csv"}}, "privacy": {"epsilon": 1}}
+
+    def migrated(method):
+        return with_defaults_of(1, table | {"algorithm": {"kind": method}}, tmp_path)
+
+    assert [migrated(method)["problem_defaults"]["weights"] for method in (kind, "mine.py:Mine")] == [weights] * 2
+    assert (migrated("dadao")["algorithm"]["nu"], migrated("fzoos")["algorithm"]["preset"]) == ("theorem4", "default")

@@ -6,6 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from fedsim.results.migrations.methods_of_1 import Method
+
 Sections = Mapping[str, Any]
 _LINEAR_MODELS = ("least_squares", "ridge", "logistic", "nonconvex_logistic", "multinomial", "linear")
 _UNWEIGHTED_METHODS = ("median_sgd", "clipped_gossip", "fltrust", "sign_sgd", "fedzo_gossip", "fzoos_gossip")
@@ -13,8 +15,6 @@ _UNWEIGHTED_METHODS = ("median_sgd", "clipped_gossip", "fltrust", "sign_sgd", "f
 
 def table_defaults(problem: Any, variants: Sequence[Sections], base: Path) -> dict[str, Any]:
     """Return the values of the dotted keys that a `problem` section leaves open."""
-    from fedsim.scenario.defaults import weighs_samples  # It loads torch, which reading results does not need.
-
     data = _keys_of_table(problem)
     if data is None:
         return {}
@@ -37,7 +37,7 @@ def table_defaults(problem: Any, variants: Sequence[Sections], base: Path) -> di
         defaults["data.constant"] = "drop"
     if is_linear:
         pools_records = not (is_private or any(_keeps_its_weights(one, base) for one in variants))
-        has_samples = pools_records or all(weighs_samples(one, base) for one in variants)
+        has_samples = pools_records or all(_weighs_samples(one, base) for one in variants)
         defaults |= {"data.bias": has_intercept, "weights": "samples" if has_samples else "uniform"}
     if has_intercept and kind != "least_squares":
         defaults["penalise_bias"] = False
@@ -60,13 +60,15 @@ def _keys_of_table(problem: Any) -> Sections | None:
 
 
 def _keeps_its_weights(sections: Sections, base: Path) -> bool:
-    from fedsim.algorithms.private import PrivateAlgorithm
-    from fedsim.scenario.learning_rate import algorithm_class
-
     section = sections.get("algorithm")
-    cls = algorithm_class(section, base) or object
+    method = Method.of(section, base)
     rule = _value(section, "robust") or getattr(getattr(section, "value", None), "robust", None)
-    return bool(rule) or getattr(cls, "kind", "") in _UNWEIGHTED_METHODS or issubclass(cls, PrivateAlgorithm)
+    return bool(rule) or method.kind in _UNWEIGHTED_METHODS or method.is_private
+
+
+def _weighs_samples(sections: Sections, base: Path) -> bool:
+    section = sections.get("algorithm")
+    return not _value(section, "robust") and Method.of(section, base).weighs_samples
 
 
 def _values(sections: Sections, key: str) -> Iterator[Any]:
