@@ -152,7 +152,7 @@ def test_a_hopeless_run_fails_early_with_its_cause(arguments, cause):
 @pytest.mark.parametrize(
     ("sections", "reason"),
     [
-        ({"algorithm": {"kind": "fzoos_gossip"}}, "a method without gradients"),
+        ({"algorithm": {"kind": "fzoos_gossip"}, "stop": {"seconds": 9}}, "a method without gradients"),
         ({"algorithm": {"kind": "dproxsgt", "eta": 0.1, "batch": {"size": 2}}}, "minibatches"),
         ({"problem": {"kind": "quadratic", "gradient_noise": 1}, "algorithm": {"kind": "dadao"}}, "noise"),
         ({"algorithm": {"kind": "dproxsgt", "eta": {"kind": "cosine", "from": 0.1}}}, "follows a schedule"),
