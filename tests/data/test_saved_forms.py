@@ -49,8 +49,15 @@ def test_a_test_file_needs_no_index():
 def test_booleans_after_a_blank_are_one_number():
     write(["true", "False", "TRUE", "0"], separator=", ")
     assert read().features.tolist() == [[1], [0], [1], [0]]
-    with under_rules(Rules(spaced_booleans_are_text=True)):
+    with under_rules(Rules(blanks_hide_types=True)):
         assert len(read().feature_names) == 4
+
+
+def test_quotes_after_a_blank_are_no_part_of_a_cell():
+    write(['"1.5"', '"2"', '"3"', '"4"'], separator=", ")
+    assert read().features.tolist() == [[1.5], [2], [3], [4]]
+    write(['"a b"', "c", '"c"', "a b"], separator=", ")
+    assert read().feature_names == ("x=a b", "x=c")
 
 
 @pytest.mark.parametrize("missing", ["refuse", "mean", "drop"])

@@ -12,7 +12,7 @@ _OF_LITERAL_COLUMNS = (
     "allows_ignored_weights",
     "guesses_from_cells",
 )
-_OF_STARTED_RUNS = "index_is_input", "spaced_booleans_are_text", "na_is_missing", "unties_parameters"
+_OF_STARTED_RUNS = "index_is_input", "blanks_hide_types", "na_is_missing", "unties_parameters"
 
 
 def run(facts: dict[str, Any]) -> dict[str, Any]:
