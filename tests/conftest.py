@@ -48,6 +48,12 @@ def pytest_collectstart():
     from support import forked  # noqa: F401 (its server gets the environment that is now set)
 
 
+def pytest_itemcollected(item):
+    """Every long test is slow, so the quick tests never include one."""
+    if item.get_closest_marker("long"):
+        item.add_marker(pytest.mark.slow)
+
+
 def pytest_collection_modifyitems(items):
     """The stored numbers come first. They compile many kernels, and at the end the other process would be idle."""
     items.sort(key=lambda item: item.path.name != "test_golden.py")

@@ -4,7 +4,6 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from devices import far
 from support.launching import command
 
 RANK = """
@@ -35,7 +34,6 @@ collectives.end(None)
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(far.SETUP is None, reason="this version of torch cannot imitate a device")
 def test_rows_of_any_type_are_sent_between_devices(tmp_path):
     """They arrive unchanged, also from a column and into a part of a tensor, although NCCL refuses their type."""
     (tmp_path / "rank.py").write_text(RANK)

@@ -4,7 +4,6 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from devices import far
 from support.launching import command
 
 RANK = """
@@ -28,7 +27,6 @@ collectives.end(None)
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(far.SETUP is None, reason="this version of torch cannot imitate a device")
 def test_a_rank_that_waits_for_a_transfer_between_devices_is_not_stuck(tmp_path):
     """Its neighbour makes progress, but starts the transfer only after more than twice the timeout."""
     (tmp_path / "rank.py").write_text(RANK)

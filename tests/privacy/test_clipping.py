@@ -1,6 +1,7 @@
 """Gradients of single records: ghost norms against written-down gradients, radii, chunks, the order of clipping."""
 
 import math
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import numpy as np
@@ -8,7 +9,7 @@ import pytest
 import torch
 from support.private_cases import NETWORK, problem
 
-from fedsim.api.per_record import ChosenRecords, ModuleRecords
+from fedsim.api.per_record import ChosenRecords, Explicit
 from fedsim.api.privacy import Clip
 from fedsim.columns import Counts
 from fedsim.engine import clipped_gradients
@@ -34,13 +35,17 @@ from fedsim.problems.networks.module import ModuleProblem
 INFINITE = Clip(math.inf)
 
 
-def record_loss(p):
-    return lambda x, inputs, label: p._gradient_engine.step.loss_at(p._layout.named(x), inputs[None], label[None])
+def explicit(p, sizes=None):
+    """Return a module problem's per-record gradients by `vmap(grad)`, in groups of these sizes."""
 
+    def loss(x, inputs, label):
+        return p._gradient_engine.step.loss_at(p._layout.named(x), inputs[None], label[None])
 
-def explicit(p):
-    """Return a module problem's per-record gradients by `vmap(grad)`."""
-    return ModuleRecords(p._records_of, record_loss(p), p.tensor_sizes)
+    def at(node, records, x):
+        gradients = torch.func.vmap(torch.func.grad(loss), in_dims=(None, 0, 0))(x, *p._records_of(node, records))
+        return Explicit(gradients, sizes or p.tensor_sizes)
+
+    return SimpleNamespace(at=at, chunk=10_000)
 
 
 def points(p, far):
@@ -182,7 +187,7 @@ def test_layers_are_the_same_by_factors_and_written_down():
     """Per layer a weight matrix and its biases are one group, whichever way the gradients are computed."""
     p = problem({**NETWORK, "hidden": [9, 7]})
     (x, y), records, weights = points(p, 0.1), np.arange(20), np.full(20, 0.05)
-    written = ModuleRecords(p._records_of, record_loss(p), p._layout.layer_sizes)
+    written = explicit(p, p._layout.layer_sizes)
     assert p._layout.layer_sizes == [layer.size for layer in p.per_record().layers]
     for before in (None, y):
         one, other = (
@@ -350,7 +355,7 @@ def _by_hand(p, x, before, weights, radii, clip):
     def gradient(node, record, point):
         point = point.clone().requires_grad_()
         features, labels = p._records_of(node, np.array([record]))
-        record_loss(p)(point, features[0], labels[0]).backward()
+        p._gradient_engine.step.loss_at(p._layout.named(point), features, labels).backward()
         return point.grad.numpy()
 
     def cut(g, radius):

@@ -79,13 +79,13 @@ def test_combinations_without_a_meaning_are_rejected(algorithm, problem, section
     "problem",
     [
         {"kind": "module", "model": "mlp", "data": {"kind": "iris"}, "loss": "multi_margin_loss"},
-        Formula(lambda i, x: torch.cdist(x[None], torch.ones_like(x)[None] + i, p=3).sum() ** 2, 4, {"x": 2}),
+        Formula(lambda i, x: torch.nn.functional.multi_margin_loss(x, torch.tensor(i % 2), p=2), 4, {"x": 2}),
     ],
     ids=["network", "formula"],
 )
 def test_an_operation_without_a_second_derivative_is_named(problem, tmp_path):
     """Only a method that needs Hessian products is rejected. The problem itself passes its check."""
-    with pytest.raises(InputError, match=r"cannot differentiate the loss twice .*(multi_margin_loss|cdist)_backward"):
+    with pytest.raises(InputError, match=r"cannot differentiate the loss twice .*multi_margin_loss_backward"):
         run({"kind": "fednl"}, problem, tmp_path)
     report = str(testing.check(problem if isinstance(problem, Formula) else build(problem, 4, 0, Path())))
     assert "holds" in report

@@ -25,9 +25,8 @@ SOURCES_WITH_SILENT_NAMES = {
     "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper.py": "_checkpoint_wrapped_module",
     "accelerate/hooks.py": "_hf_hook",
     "peft/peft_model.py": "_peft_config",
+    "torch/utils/_python_dispatch.py": "_should_skip_dynamo",
 }
-if torch.__version__ >= "2.13":  # Version 2.10 does not have this name yet.
-    SOURCES_WITH_SILENT_NAMES["torch/utils/_python_dispatch.py"] = "_should_skip_dynamo"
 # Without these, fedsim is silently slower, or needs more memory.
 ATTRIBUTES_OF_SHORTCUTS = {
     "torch": (torch, "_lazy_clone"),

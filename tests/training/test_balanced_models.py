@@ -431,7 +431,6 @@ def routers_on_both_devices(rank, rule):
     return results
 
 
-@pytest.mark.skipif(far.SETUP is None, reason="torch can imitate a device since version 2.9")
 @pytest.mark.parametrize("rule", [RULE, {"bias_rule": "quantile"}, {"bias_rule": CUSTOM_RULE}])
 def test_balancers_move_with_their_model(rule, tmp_path):
     """On an imitated GPU, the routers get the biases of the CPU."""
