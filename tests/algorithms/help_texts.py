@@ -1,8 +1,15 @@
-"""Python's help texts, of which every 20th block of 1,000 characters is held out."""
+"""The help texts of Python 3.11.7, of which every 20th block of 1,000 characters is held out.
+
+`help_texts.txt.xz` has the values of `pydoc_data.topics` in the order of their names, so that the test does not depend
+on the interpreter. They are Copyright (c) 2001-2023 Python Software Foundation, All Rights Reserved, and are used under
+the PSF License Agreement, which `help_texts.license` contains.
+"""
 
 from __future__ import annotations
 
+import lzma
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import ClassVar
 
 import numpy as np
@@ -19,9 +26,7 @@ class HelpTexts(Source):
     kind: ClassVar[str] = "help_texts"
 
     def read(self, around: LoadContext) -> Data:
-        from pydoc_data.topics import topics
-
-        text = "".join(topics[name] for name in sorted(topics))
+        text = lzma.decompress(Path(__file__).with_suffix(".txt.xz").read_bytes()).decode()
         blocks = [text[begin : begin + 1000] for begin in range(0, len(text), 1000)]
         alphabet = "".join(sorted(set(text)))
         parts = []

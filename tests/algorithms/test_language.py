@@ -1,7 +1,6 @@
 """Training of a small language model over slow links, compared with an independent program in plain torch."""
 
 from pathlib import Path
-from pydoc_data.topics import topics
 
 import pytest
 import yaml
@@ -10,7 +9,6 @@ import fedsim
 
 SCENARIO = Path(__file__).parents[2] / "scenarios" / "slow-links.yaml"
 DATA = {"kind": f"{Path(__file__).with_name('help_texts.py')}:HelpTexts"}
-CHARACTERS = 464_970  # in the texts of the other program. With those of Python 3.11.2, the loss is 0.055 higher.
 
 
 @pytest.mark.slow
@@ -21,9 +19,6 @@ def test_four_bits_and_overlap_cost_little_accuracy(tmp_path):
     scenario, name = yaml.safe_load(SCENARIO.read_text()), "DiLoCo with 4 bits and overlap"
     scenario |= {"variants": {name: scenario["variants"][name]}, "report": {"cluster.file": ["homes"]}}
     [run] = fedsim.run(scenario, overrides={"problem.data": DATA}, folder=tmp_path / "study").runs
-    # Each version of Python has other characters in its texts, which changes the size of the model a little.
-    assert run.metrics.cluster_seconds.iloc[-1] == pytest.approx(502, rel=0.03)
-    assert run.metrics.bytes_up.iloc[-1] / 4 == pytest.approx(2.16e6, rel=0.03)
-    if sum(map(len, topics.values())) != CHARACTERS:
-        pytest.skip("the times and bytes are right, but the known loss is for the help texts of Python 3.11.7")
+    assert run.metrics.cluster_seconds.iloc[-1] == pytest.approx(502, rel=0.002)
+    assert run.metrics.bytes_up.iloc[-1] / 4 == pytest.approx(2.16e6, rel=0.01)
     assert run.metrics.test_loss.iloc[-1] == pytest.approx(1.94, abs=0.05)
