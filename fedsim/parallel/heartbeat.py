@@ -19,7 +19,7 @@ what it receives, and ends the job with a message that names the rank:
 - All ranks wait for each other, or two of them wait in different requests: an algorithm made them disagree.
 
 Rank 0 also checks its own progress, and the other ranks watch their connection to it. The connections also
-carry the polls of `meetings.py`.
+carry the polls of `meetings.py`, and the reports of `departures.py`.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from fedsim.parallel.departures import Departures
 from fedsim.parallel.meetings import Meetings
 from fedsim.parallel.sockets import is_within_host, meet, receive_exactly
 from fedsim.parallel.transport import print_last_message
@@ -55,6 +56,7 @@ DIVERGED = b"d"  # a failure because the run has diverged
 RAISED = b"r"  # describes the exception that will end the job
 BYE = b"b"
 POLL = b"p"
+LEFT = b"l"
 MAX_TEXT_BYTES = 4096  # largest length of the text of a message
 _STANDARD_ERROR = 2
 _SECONDS_TO_BE_ENDED = 5.0  # how long a rank waits for rank 0 to end the job, after it has reported a failure
@@ -77,6 +79,7 @@ class Watch:
         is_strict: whether the user has set the timeout, so that it also ends a rank that blocks outside the rounds.
         host_suffix: host of this rank for messages, ` (NAME)`. It is empty on the host of rank 0.
         meetings: lets the ranks agree on where they meet. None if some rank cannot reach rank 0.
+        departures: keeps the ranks in step after an exception. It is None in the same case.
     """
 
     def __init__(self, transport: Transport, timeout: float, clocks_of_commands: list[Callable[[], int]]) -> None:
@@ -108,6 +111,8 @@ class Watch:
         self._peers = self._connect()
         reaches_all = transport.broadcast_object(len(self._peers) == transport.size - 1)
         self.meetings = Meetings(transport, partial(self._send_to_peers, POLL)) if reaches_all else None
+        send_departure = partial(self._send_to_peers, LEFT)
+        self.departures = Departures(transport.rank, transport.size, send_departure) if reaches_all else None
         # The only peer of another rank is rank 0, if it could be reached.
         is_remote = transport.rank != 0 and any(peer.host != self._host_name for peer in self._peers.values())
         self.host_suffix = f" ({self._host_name})" if is_remote else ""
@@ -213,6 +218,7 @@ class Watch:
                 if now - self._last_progress_at > self._timeout + self._heartbeat_seconds:
                     self._end_job(self._stuck_message("rank 0"), culprit=None)
                 self._end_job_if_deadlocked()
+                self._end_job_if_out_of_step()
             # The processes of torchrun do not end with it.
             has_lost_torchrun = self._transport.kind == "torch" and os.getppid() != self._launcher_pid
             if has_lost_torchrun and not self._is_finished:
@@ -287,12 +293,15 @@ class Watch:
         peer.progress = heartbeat.progress
         peer.last_heartbeat_at = now
         peer.n_quiet = heartbeat.n_quiet
+        peer.is_waiting = heartbeat.is_waiting
 
         is_leader = self._transport.rank == 0
         if self.meetings and not is_leader:
             self.meetings.n_quiet_on_all = heartbeat.n_quiet
         if self.meetings and heartbeat.kind == POLL:
             self.meetings.receive(heartbeat.text)
+        elif self.departures and heartbeat.kind == LEFT:
+            self.departures.receive(peer.rank, heartbeat.text)
         elif heartbeat.kind == ALIVE:
             peer.request = heartbeat.text
             if is_leader and heartbeat.is_waiting:
@@ -360,6 +369,11 @@ class Watch:
                 culprit=None,
             )
 
+    def _end_job_if_out_of_step(self) -> None:
+        waiting_ranks = [peer.rank for peer in self._peers.values() if peer.is_waiting] + [0] * self._transport.waiting
+        if self.departures and (failure := self.departures.unshared_failure(waiting_ranks)):
+            self._end_job(f"{failure}. The other ranks wait for this one, so the job cannot continue", culprit=None)
+
     def _end_job(self, message: str, culprit: _Peer | None, has_diverged: bool = False) -> None:
         """Report a failure once, and end the job. `culprit` is the peer that has exited or hangs, if there is one."""
         if self._is_finished:
@@ -418,6 +432,7 @@ class _Peer:
         self.name = f"rank {rank}" + (f" ({host})" if host != socket.gethostname() else "")
         self.request = ""  # the number and the description of its algorithm's last request
         self.progress = -1  # its last reported counter; the first report always differs from this value
+        self.is_waiting = False
         self.n_quiet = 0  # see `Meetings`
         self.last_heartbeat_at = time.monotonic()
         self.last_progress_at = time.monotonic()  # the last time at which it made progress or waited for others
