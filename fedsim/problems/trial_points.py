@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from fedsim.api.problem import Nodes, Problem, prox_of
+from fedsim.api.problem import Minibatch, Nodes, Problem, prox_of
 
 _STEP = 1e-12  # With so small a step, a prox is the projection onto the domain of its term.
 
@@ -38,3 +38,14 @@ def trial_segments(
     if ahead is ends[0] and behind is ends[1]:
         return x, offset
     return (ahead + behind) / 2, (ahead - behind) / 2
+
+
+def spread_records(problem: Problem, nodes: Nodes, most: int) -> Minibatch | None:
+    """Return at most so many evenly spread records of each node, or None if no node of the problem has more."""
+    if np.max(problem.records) <= most:
+        return None
+    records = np.asarray(problem.records)[nodes, None]
+    sizes = records.clip(1, most)
+    places = np.arange(sizes.max())
+    is_used = places < sizes
+    return Minibatch(places * records // sizes * is_used, is_used / sizes, np.zeros(len(nodes), np.int64))
