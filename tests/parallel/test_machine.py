@@ -7,13 +7,15 @@ import os
 import subprocess
 import sys
 import threading
+from functools import partial
 
 import numba
 import pytest
 import torch
 
+import fedsim
 from fedsim.errors import InputError
-from fedsim.parallel.machine import _disable_tf32, prepare
+from fedsim.parallel.machine import prepare, torch_modes
 from fedsim.system.compilation import COMPILATION
 from fedsim.system.kernels import one_at_a_time
 
@@ -106,18 +108,51 @@ def test_compiling_is_counted_apart_from_play():
     assert not COMPILATION.active
 
 
-def test_float32_means_float32_on_cuda_whatever_a_script_has_switched_on():
-    """The switches of every operation are set: those of torch 2.9 and later, or the old ones."""
-    cuda, cudnn = torch.backends.cuda, torch.backends.cudnn
-    if not hasattr(cudnn, "conv"):
-        pytest.skip("this torch has the old switches alone")
-    operations = (cuda.matmul, cudnn.conv, cudnn.rnn)
-    before = [part.fp32_precision for part in operations]
-    try:
-        for part in operations:
-            part.fp32_precision = "tf32"
-        _disable_tf32()
-        assert [part.fp32_precision for part in operations] == ["ieee"] * 3
-    finally:
-        for part, value in zip(operations, before, strict=True):
-            part.fp32_precision = value
+def switches():
+    """Return the modes of torch on a GPU. The older switches raise an error if they contradict the newer ones."""
+    cudnn = torch.backends.cudnn
+    newer = [kind.fp32_precision for kind in (torch.backends.cuda.matmul, cudnn.conv, cudnn.rnn)]
+    return *newer, torch.get_float32_matmul_precision(), cudnn.allow_tf32, cudnn.deterministic, cudnn.benchmark
+
+
+@pytest.mark.parametrize(("tf32", "precision"), [(False, "ieee"), (True, "tf32")])
+def test_a_run_sets_the_precision_of_a_gpu_and_restores_that_of_its_caller(tf32, precision):
+    """Products never use TF32, whatever a script has switched on."""
+    at_start = switches()
+    with torch_modes("cuda"):
+        torch.backends.cudnn.benchmark = True
+        torch.set_float32_matmul_precision("high")
+        of_script = switches()
+        with torch_modes("cuda", tf32):
+            assert switches() == ("ieee", precision, precision, "highest", tf32, True, False)
+        assert switches() == of_script
+    assert switches() == at_start
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shortcuts", [True, False])
+@pytest.mark.parametrize("mode", [partial(torch.autocast, "cpu", torch.bfloat16), torch.inference_mode])
+def test_the_modes_of_the_caller_do_not_change_a_run(mode, shortcuts, tmp_path):
+    """Its rows and its digest are those without them. A loop over its steps keeps its own modes."""
+    torch.manual_seed(0)
+    x = torch.randn(24, 6)
+    model = torch.nn.Sequential(torch.nn.Linear(6, 6), torch.nn.Tanh(), torch.nn.Linear(6, 2))
+
+    def sections():
+        return {
+            "topology": {"kind": "server", "n": 3},
+            "problem": fedsim.Network(model, (x, (x[:, 0] > 0).long()), shortcuts=shortcuts),
+            "algorithm": {"kind": "fedavg", "local_steps": 2, "lr": 0.3},
+            "schedule": {"horizon": 3},
+        }
+
+    plain = fedsim.run(**sections(), folder=tmp_path / "plain")
+    with mode():
+        inside = fedsim.run(**sections(), folder=tmp_path / "inside")
+        losses = []
+        for step in fedsim.steps(**sections()):
+            assert torch.is_autocast_enabled("cpu") or torch.is_inference_mode_enabled()
+            losses.append(step.metrics["loss"])
+    assert inside.digest == plain.digest
+    assert losses == inside.metrics.loss.tolist() == plain.metrics.loss.tolist()
+    assert losses[-1] < losses[0]

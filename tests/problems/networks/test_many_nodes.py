@@ -13,6 +13,7 @@ from fedsim.problems.models.layers import Softplus
 from fedsim.problems.networks import common_passes
 from fedsim.problems.networks.module import ModuleProblem
 from fedsim.problems.networks.row_gradients import RowGradients
+from fedsim.problems.networks.rows_together import RowsTogether
 
 
 def problem_of(sizes):
@@ -66,7 +67,7 @@ def test_lack_of_memory_is_no_failure_of_a_shortcut(monkeypatch):
     def exhausted(*_, **__):
         raise torch.OutOfMemoryError("CUDA out of memory")
 
-    monkeypatch.setattr(RowGradients, "_gradient", exhausted)
+    monkeypatch.setattr(RowsTogether, "in_one_call", exhausted)
     assert "exceed the memory" in problem_of(np.array([4, 4]))[1].facts()["rows"]
     monkeypatch.setattr(RowGradients, "terms", exhausted)
     with pytest.raises(torch.OutOfMemoryError):
@@ -87,7 +88,7 @@ def test_rows_of_similar_lengths_are_computed_together(largest):
     x = problem.initial + torch.from_numpy(rng.normal(size=(len(sizes), problem.dim)))
     nodes = np.arange(len(sizes))
 
-    engine, shapes = problem._gradient_engine, []
+    engine, shapes = problem._gradient_engine._together, []
     vmapped = engine._vmapped_gradient
     engine._vmapped_gradient = lambda *arguments: shapes.append(arguments[-1].shape) or vmapped(*arguments)
     gradients, losses = problem.gradient(x, nodes), problem.loss(x, nodes)

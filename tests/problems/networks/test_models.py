@@ -361,13 +361,13 @@ def test_written_out_gradients_of_linear_layers_are_those_of_autograd(hidden, ac
     data = Data(rng.standard_normal((40, 20)), rng.integers(5, size=40), {}, "made", "multiclass", tuple("abcde"))
     parts = [np.arange(40)[k::5] for k in range(5)]
     problem = ModuleProblem(mlp(20, 5, hidden, 0, activation), data, parts, "cross_entropy", dtype=dtype)
-    rows, written = problem._gradient_engine, problem._gradient_engine._dense
+    rows, written = problem._gradient_engine._together, problem._gradient_engine._together.dense
     assert written is not None
     x = problem.start(np.arange(5)) + torch.from_numpy(0.1 * rng.standard_normal((5, problem.dim))).to(problem.dtype)
     places, weights = torch.from_numpy(rng.integers(40, size=(5, 19))), torch.full((5, 19), 1 / 19, dtype=problem.dtype)
     weights[1, 6:] = 0
-    found = rows._gradient(x, places, weights)
-    rows._dense = None
-    for compiled, vmapped in zip(found, rows._gradient(x, places, weights), strict=True):  # gradients and losses
+    found = rows.in_one_call(x, places, weights)
+    rows.dense = None
+    for compiled, vmapped in zip(found, rows.in_one_call(x, places, weights), strict=True):  # gradients and losses
         assert torch.allclose(compiled, vmapped, rtol=0, atol=16 * torch.finfo(x.dtype).eps)
     assert torch.equal(found[0][2:4], written(x[2:4], places[2:4], weights[2:4])[0])
