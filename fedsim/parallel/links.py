@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Callable
 
@@ -55,7 +56,7 @@ def own_device(devices: int, transport: Transport, name: Callable[[int], str]) -
     hosts_of_lower_ranks = transport.gather_objects(host)[: transport.rank]
     rank_within_host = hosts_of_lower_ranks.count(host)
     device_number = rank_within_host % devices
-    devices_by_rank = transport.gather_objects((host, name(device_number)))
+    devices_by_rank = transport.gather_objects((_host_of_nccl(), name(device_number)))
     are_distinct = len(set(devices_by_rank)) == len(devices_by_rank)
     return device_number, are_distinct
 
@@ -72,7 +73,7 @@ def links_between(device: torch.device, transport: Transport) -> Links | None:
     identity = device
     if device.type == "cuda":
         identity = getattr(torch.cuda.get_device_properties(device), "uuid", device)
-    types, devices = zip(*transport.gather_objects((device.type, (socket.gethostname(), str(identity)))), strict=True)
+    types, devices = zip(*transport.gather_objects((device.type, (_host_of_nccl(), str(identity)))), strict=True)
     if len(set(types)) > 1:
         listed = " and ".join(f"{kind} on rank {types.index(kind)}" for kind in dict.fromkeys(types))
         raise InputError(f"model: got the devices {listed}. Use the same type of device on all ranks")
@@ -80,6 +81,11 @@ def links_between(device: torch.device, transport: Transport) -> Links | None:
         return None
     are_distinct = len(set(devices)) == len(devices)
     return transport.links(str(device), are_distinct) or ThroughHost(transport)
+
+
+def _host_of_nccl() -> tuple[str, str | None]:
+    """Return this process's host as NCCL sees it. Processes with different `NCCL_HOSTID` may share a GPU."""
+    return socket.gethostname(), os.environ.get("NCCL_HOSTID")
 
 
 def _as_host_array(tensor: torch.Tensor) -> np.ndarray:

@@ -6,10 +6,11 @@ all of them need the same temporary folder, so they must run on one host.
 
 from __future__ import annotations
 
+import io
 import shutil
 import tempfile
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import redirect_stderr, suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,15 +19,23 @@ import numpy as np
 from fedsim.errors import InputError
 from fedsim.parallel import machine
 from fedsim.parallel.collectives import compute_on_root, connected
+from fedsim.problems.networks.lanes import MOST_LANES
+from fedsim.runtime.user_hooks import Progress
 from fedsim.study.run import resume, run
 from fedsim.testing.device_cases import CASES, NODES, WITH_DROPOUT, Case
+from fedsim.testing.guard_cases import GUARD_CASES, GuardCase, guard_differences
+from fedsim.testing.lane_cases import LANE_CASES, SETTINGS, LaneCase
+
+type AnyCase = Case | LaneCase | GuardCase
 
 RELATIVE = 1e-7  # largest difference of a metric; all cases compute in float64
 ABSOLUTE = 1e-20  # A consensus error of equal models consists of rounding errors.
 
 
-def compare_devices(show: Callable[[str], None], cases: Mapping[str, Case] = CASES) -> dict[str, Any]:
-    """Run each case on the GPU and on the CPU, and return a report.
+def compare_devices(
+    show: Callable[[str], None], cases: Mapping[str, AnyCase] = CASES | LANE_CASES | GUARD_CASES
+) -> dict[str, Any]:
+    """Run each case on the GPU and on the CPU, or with and without lanes, and return a report.
 
     Its `problems` describe those that fail or differ.
 
@@ -47,7 +56,7 @@ def compare_devices(show: Callable[[str], None], cases: Mapping[str, Case] = CAS
     failures = []
     try:
         for name, case in cases.items():
-            failure = _failure_of_case(name, case, folder)
+            failure = _failure_of_case(name, case, folder, device)
             show(f"  {name:<24} {failure or 'agrees'}")
             if failure:
                 failures.append(f"{name}: {failure}")
@@ -60,11 +69,16 @@ def compare_devices(show: Callable[[str], None], cases: Mapping[str, Case] = CAS
     return {"device": device, "processes": job.size, "cases": list(cases), "problems": failures}
 
 
-def _failure_of_case(name: str, case: Case, root: Path) -> str:
+def _failure_of_case(name: str, case: AnyCase, root: Path, device: str) -> str:
     """Return how the runs of a case differ or fail, or an empty text if they agree."""
     try:
-        # A GPU has other random numbers for dropout, so only the counts of such cases can agree.
-        return differences(case, root / name, only_counts=name in WITH_DROPOUT)
+        with redirect_stderr(io.StringIO()):  # The notes of these runs do not concern the user.
+            if isinstance(case, GuardCase):
+                return guard_differences(case, device)
+            if isinstance(case, LaneCase):
+                return lane_differences(case, root / name)
+            # A GPU has other random numbers for dropout, so only the counts of such cases can agree.
+            return differences(case, root / name, only_counts=name in WITH_DROPOUT)
     # A report of all cases is worth more than the first traceback.
     except Exception as error:
         return f"{type(error).__name__}: {error}"
@@ -93,6 +107,34 @@ def differences(case: Case, folder: Path, only_counts: bool = False, relative: f
     return "; ".join(lines)
 
 
+def lane_differences(case: LaneCase, folder: Path, lanes: Sequence[int] = (MOST_LANES,)) -> str:
+    """Run a network on the GPU without lanes and with these numbers of them, and describe what is not as expected."""
+    job = connected()
+
+    def change_settings(_name: str, now: float, _horizon: float, _row: Mapping[str, Any]) -> None:
+        SETTINGS["scale"] = 1.0 if now < 6 else 0.5
+
+    sections = {
+        "topology": {"kind": "ring", "n": max(3, job.size)},
+        "problem": case.problem,
+        "algorithm": {"kind": "dproxsgt", "eta": 0.05, "batch": {"size": 16, "kind": "epoch"}},
+        "schedule": {"horizon": 8},
+        "record": {"every": 1, "metrics": ["consensus"]},
+    }
+    hook = change_settings if job.size == 1 else None  # Only rank 0 would call it.
+    results = []
+    for most in (0, *lanes):
+        SETTINGS["scale"] = 1.0
+        results.append(_result(sections | {"engine": {"lanes": most}}, "cuda", folder / f"lanes {most}", hook))
+    for result in results[1:]:
+        way = result.facts["problem"]["rows"]
+        if result.digest != results[0].digest:
+            return f"its digest differs from that of the plain loop. Its nodes were computed {way}"
+        if case.way not in way and (hook or "settings" not in case.way):
+            return f"its nodes were computed {way}"
+    return ""
+
+
 def _depends_on_real_time(column: str, case: Case) -> bool:
     """Return whether a column of a case's metrics depends on real clocks, and therefore differs between runs."""
     has_measured_speeds = case.get("cluster", {}).get("compute", {}).get("gradient_seconds") == "measured"
@@ -101,17 +143,18 @@ def _depends_on_real_time(column: str, case: Case) -> bool:
     return "wall_seconds" in column
 
 
-def _result(case: Case, device: str, folder: Path) -> Any:
+def _result(case: Case, device: str, folder: Path, progress: Progress | None = None) -> Any:
     """Run a case on a device, and return its result. In a job, only rank 0 gets it, and the others get None."""
-    defaults = {"schedule": {"horizon": 2}, "record": {"every": 1}, "checkpoint": {"every": 1}}
-    engine = {**case.get("engine", {}), "device": device}
+    # A resumed run records its steps in its second round, and then replays them.
+    defaults = {"schedule": {"horizon": 5}, "record": {"every": 1}, "checkpoint": {"every": 1}}
+    engine = {**case.get("engine", {}), "device": device, "tf32": False}
     sections: Case = {**defaults, **case, "engine": engine}
     if device == "cpu" or connected().size > 1:
         return run(**(sections | _objects(case)), folder=folder)
     # In a single process, the run on the GPU is interrupted and resumed, which also tests its checkpoints.
     with suppress(InterruptedError):
         run(**(sections | _objects(case)), folder=folder, progress=_interrupt)
-    return resume(folder, **_objects(case))
+    return resume(folder, **_objects(case), progress=progress)
 
 
 def _objects(case: Case) -> dict[str, Any]:

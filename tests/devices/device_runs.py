@@ -25,6 +25,8 @@ import fedsim  # noqa: E402
 from fedsim.engine import row_blocks  # noqa: E402
 from fedsim.testing import devices  # noqa: E402
 from fedsim.testing.device_cases import MLP, network  # noqa: E402
+from fedsim.testing.guard_cases import GUARD_CASES, guard_differences  # noqa: E402
+from fedsim.testing.lane_cases import LANE_CASES  # noqa: E402
 
 PERSONAL = {"fedper": ["2.bias"], "fedrep": ["2.bias"], "ditto": []}  # methods and their personal layers
 # For each method, its options and the number of clients that an observation computes together.
@@ -39,6 +41,12 @@ OBSERVED = {
 def differences(name, folder):
     """Return the columns that differ, or the error of a run. This device has the random numbers of the CPU."""
     try:
+        if name in GUARD_CASES:
+            return guard_differences(GUARD_CASES[name], far.NAME)
+        if case := LANE_CASES.get(name):
+            # The imitation computes recurrent layers on the CPU, so they cannot be recorded.
+            case = case._replace(way="cannot be recorded") if name == "lanes-lstm" else case
+            return devices.lane_differences(case, folder / name, lanes=(2, 16))
         return devices.differences(CASES[name], folder / name, relative=1e-9)
     except Exception:
         return traceback.format_exc()

@@ -7,11 +7,12 @@ from pathlib import Path
 
 import pytest
 from devices.device_cases import CASES, WITHOUT_NETWORKS
-from devices.far import SETUP
 from support.forked import interpreter
 from support.kinds import assert_covered
 
 from fedsim.testing import device_cases
+from fedsim.testing.guard_cases import GUARD_CASES
+from fedsim.testing.lane_cases import LANE_CASES
 
 HERE = Path(__file__).parent
 IN_THREE_PROCESSES = (
@@ -29,7 +30,6 @@ IN_THREE_PROCESSES = (
     "dp_gd-dropout",
     "slow",
 )
-needs_far = pytest.mark.skipif(SETUP is None, reason="torch can imitate a device since version 2.9")
 
 
 def python(*arguments):
@@ -53,7 +53,6 @@ def test_every_method_has_a_case():
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@needs_far
 @pytest.mark.long
 def test_resumed_runs_on_the_device_equal_those_on_the_cpu(tmp_path):
     """No operation breaks a rule of CUDA, and all metrics and counts agree. One process runs all cases."""
@@ -61,8 +60,28 @@ def test_resumed_runs_on_the_device_equal_those_on_the_cpu(tmp_path):
     assert {name: results[name] for name in CASES if results[name]} == {}
 
 
+FEW_NETWORKS = ("lanes-unequal", "lanes-dataset", "loop-counter", "loop-torch-draw", "loop-mask")
+# The imitation has no autocast.
+OTHER_NETWORKS = sorted(LANE_CASES.keys() - {*FEW_NETWORKS, "lanes-bfloat16"})
+
+
 @pytest.mark.slow
-@needs_far
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("names", [FEW_NETWORKS, pytest.param(OTHER_NETWORKS, marks=pytest.mark.long)])
+def test_a_network_has_one_digest_for_any_number_of_lanes(names, tmp_path):
+    """All runs are resumed. A step that a graph would not repeat stays in the plain loop, and the run says why."""
+    results = differences(tmp_path, names=names)
+    assert {name: results[name] for name in names if results[name]} == {}
+
+
+@pytest.mark.slow
+def test_a_hostile_record_moves_no_sum_of_a_shared_pass_beyond_its_sensitivity(tmp_path):
+    """It may be huge, infinite or nan."""
+    results = differences(tmp_path, names=GUARD_CASES)
+    assert {name: results[name] for name in GUARD_CASES if results[name]} == {}
+
+
+@pytest.mark.slow
 def test_three_processes_follow_the_rules_of_nccl(tmp_path):
     """Their results equal those on the CPU, and a process that waits for a slow one is not taken for stuck."""
     launcher = "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", 3
@@ -72,7 +91,6 @@ def test_three_processes_follow_the_rules_of_nccl(tmp_path):
 
 
 @pytest.mark.slow
-@needs_far
 def test_the_device_rejects_what_cuda_rejects():
     """Otherwise the other tests would prove nothing."""
     done = python("-c", "import far, torch; far.install(); torch.ones(3).to(far.NAME) + torch.ones(3)")
@@ -80,7 +98,6 @@ def test_the_device_rejects_what_cuda_rejects():
 
 
 @pytest.mark.slow
-@needs_far
 def test_models_stay_on_the_device_and_doctor_finds_a_fault(tmp_path):
     """Observations copy no shared model for each client, and fine-tune in ranges. A wrong operation fails its case."""
     results = differences(tmp_path, names=("transfers", "observations", "doctor", "moe_training"))
@@ -96,7 +113,6 @@ def test_models_stay_on_the_device_and_doctor_finds_a_fault(tmp_path):
 
 
 @pytest.mark.slow
-@needs_far
 @pytest.mark.parametrize(
     ("sections", "message"),
     [
