@@ -186,7 +186,7 @@ def loop(job: Job, model: nn.Module, data: Data) -> Spent:
         server = total / job.cohort
     spent = job.clock() - clock
     nn.utils.vector_to_parameters(server, model.parameters())
-    return 1e3 * spent / job.rounds, loss_of(model.cpu(), data)
+    return 1e3 * spent / job.rounds, loss_of(model, data)
 
 
 def pfl(python: str, job: Job, model: nn.Module, data: Data) -> Spent:
@@ -206,7 +206,7 @@ def pfl(python: str, job: Job, model: nn.Module, data: Data) -> Spent:
 def loss_of(model: nn.Module, data: Data) -> float:
     """Return the mean loss over the first records."""
     a, b = torch.from_numpy(data.features[:TEST]), torch.from_numpy(data.labels[:TEST])
-    model.eval()
+    model.cpu().eval()
     with torch.no_grad():
         losses = [
             nn.functional.cross_entropy(model(x), y) * len(y) for x, y in zip(a.split(500), b.split(500), strict=True)
