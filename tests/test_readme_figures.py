@@ -47,7 +47,7 @@ def test_the_first_examples_print_what_the_readme_shows(tmp_path):
         (tmp_path / name).write_text(text)
     output = printed("compare.yaml", tmp_path)
     assert re.search(r"\$ fedsim run compare.yaml\n\.\.\.\n(.*?)```", README, re.DOTALL)[1] in output
-    old, new = re.search(r"Instead of `(.*?)`, write `(.*?)`", README).groups()
+    old, new = re.search(r"replace `(.*?)` with `(.*?)`", README).groups()
     (tmp_path / "hinge.yaml").write_text((tmp_path / "compare.yaml").read_text().replace(old, new))
     done = cli("run", "hinge.yaml", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
