@@ -388,7 +388,6 @@ def test_outputs_and_labels_of_unlike_shapes_are_refused(loss):
 @pytest.mark.parametrize(
     ("model", "sections", "words"),
     [
-        (network, {"algorithm": {"kind": "gossip_sgd", "step": 0.1}}, "running statistics"),
         (
             network,
             {"algorithm": {"kind": "dp_sgd", "eta": 0.1, "clip_grad": 1.0}},
@@ -402,7 +401,7 @@ def test_outputs_and_labels_of_unlike_shapes_are_refused(loss):
     ],
 )
 def test_what_a_network_cannot_do_is_refused_by_name(model, sections, words, tmp_path):
-    """Before anything runs: gradients of single records, statistics by events or where nodes are bad, more classes."""
+    """Before anything runs: gradients of single records with batch norm, and more classes than outputs."""
     with pytest.raises(fedsim.FedsimError, match=words):
         play(tmp_path / "run", fedsim.Network(model, TRAIN), **sections)
 

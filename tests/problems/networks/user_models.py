@@ -297,7 +297,8 @@ MODELS = {
     "embedding scaled by frequency": Case(embedded(scale_grad_by_freq=True), tokens),
     "reentrant checkpoint": Case(checkpointed(True), tokens),
     "checkpoint": Case(checkpointed(False), tokens),
-    "torchscript": Case(lambda: scripted(mlp(nn.BatchNorm1d(6)))),
+    # torch 2.16 cannot create such modules any more.
+    **({"torchscript": Case(lambda: scripted(mlp(nn.BatchNorm1d(6))))} if hasattr(torch.jit, "script") else {}),
     "pruning": Case(changed(lambda m: prune.l1_unstructured(m[0], "weight", 0.5))),
     "old weight norm": Case(changed(lambda m: nn.utils.weight_norm(m[0]))),
     "weight norm": Case(changed(lambda m: parametrizations.weight_norm(m[0]))),
