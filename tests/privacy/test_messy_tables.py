@@ -1,5 +1,6 @@
 """Every secret row stays, an unusable cell is a gap, and a record without a label adds no gradient."""
 
+import io
 import json
 import re
 from pathlib import Path
@@ -13,6 +14,7 @@ from hypothesis import strategies as st
 from sklearn.linear_model import LinearRegression
 from sklearn.metrics import log_loss
 from support.clinic import LABELS, RANGES, patients, scenario
+from support.launching import cli, launch, needs_mpi
 from support.runs import prepared_run
 
 import fedsim
@@ -228,3 +230,28 @@ def test_arrays_and_archives_of_nodes_may_lack_cells_and_labels():
         result = fedsim.run(scenario(n=2, privacy=EXACT) | PLAIN | {"problem": {"kind": "logistic", "data": data}})
         assert float(result.model()[-1]) == pytest.approx(np.nansum(y - 0.5) / 60, abs=1e-4)
         assert json.loads((result.folder / "preparation.json").read_text())["filled"]["X[0]"] == 200
+
+
+@needs_mpi
+def test_ranks_agree_if_only_one_of_them_lacks_labels():
+    table = patients(60)
+    table.loc[30:39, ["ill", "age"]] = np.nan
+    run = run_on(table, "t{node}.csv", data={"held_out": 0.2}, privacy=EXACT) | PLAIN
+    Path("s.json").write_text(json.dumps(run))
+    done = launch("mpi", 2, "run", "s.json", "--folder", "job", "--no-plot", cwd=Path())
+    assert done.returncode == 0, done.stderr
+    assert done.stderr.count("10 of 60 in 'ill'") == 1
+    assert fedsim.load("job").last("test_loss") == pytest.approx(fedsim.run(run).last("test_loss"), abs=1e-3)
+
+
+@pytest.mark.slow
+def test_the_recipe_for_an_export_predicts_rows_with_gaps():
+    table = with_gaps(patients(100), 0.2, *RANGES)
+    result = fedsim.run(run_on(table, "t.csv", "dp_gd", "least_squares", "days") | {"schedule": {"horizon": 5}})
+    assert cli("export", result.folder, "model.pt", cwd=Path()).returncode == 0
+    assert cli("predict", result.folder, "t.csv", "predictions.csv", cwd=Path()).returncode == 0
+    page = (Path(__file__).parents[2] / "docs/reference/predictions.md").read_text(encoding="utf-8")
+    recipe = page.rpartition("```python")[2].partition("```")[0]
+    variables = {"open": lambda name: io.StringIO(Path(name).read_text())}
+    exec(recipe.replace("flats.csv", "t.csv"), variables)
+    assert variables["prices"] == pytest.approx(pd.read_csv("predictions.csv").prediction)
