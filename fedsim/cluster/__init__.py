@@ -13,7 +13,7 @@ node and round, independently of the method.
 A path starts in this package, or else in `fedsim`:
 
 - How long does a round take on a cluster? See `clock.py`; the links of a message: `wiring.py`; finished runs on another
-  cluster: `study/continuing/retime.py`.
+  cluster: `study/retime.py`.
 - What happens if nodes have unequal speeds, or links are too slow for gossip? The rules: `api/speeds.py`; simulated:
   `runtime/pacing.py`, `events.py`; measured: `live/runner.py`, `live/unit.py`, `training/gossip.py`.
 """

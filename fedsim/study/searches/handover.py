@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 
 from fedsim.results.models import allow_rebuilding
 from fedsim.results.result import TUNING
-from fedsim.study.continuing.retime import group_ignoring_cluster
 from fedsim.study.execution.executors import Work, is_settled_and_unlocked
 from fedsim.study.execution.pending import allow_further_attempt, is_settled
 from fedsim.study.plan import say
+from fedsim.study.retime import group_ignoring_cluster
 from fedsim.study.searches.in_worker import RETURNED, Assignment, Report, SharedStudy, missing_runs
 from fedsim.study.searches.scheduler import Search, Searches, in_lockstep
 from fedsim.system.locks import holding

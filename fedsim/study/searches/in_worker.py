@@ -20,9 +20,9 @@ from fedsim.results.folder import read_facts, write_facts
 from fedsim.results.result import TUNING
 from fedsim.results.saved_scenarios import load_again
 from fedsim.scenario.load import Study
-from fedsim.study.continuing.outdated import set_aside_outdated
-from fedsim.study.continuing.retime import without_retimed
 from fedsim.study.execution.pending import PAUSE_SECONDS, State, allow_further_attempt, is_settled
+from fedsim.study.outdated import set_aside_outdated
+from fedsim.study.retime import without_retimed
 from fedsim.study.searches.scheduler import Search, in_lockstep
 from fedsim.study.study_files import add_trials
 from fedsim.system.compilation import COMPILATION
