@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack
@@ -15,6 +16,7 @@ from fedsim.parallel.collectives import connected, watched_command
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.results.comparison.curves import outcome_summary
 from fedsim.results.folder import RUN
+from fedsim.results.inputs import Accepted
 from fedsim.results.ownership import guarded, is_own, named_by_user, refuse_unsafe_folder
 from fedsim.results.result import STUDY, StudyResult, load, pinned
 from fedsim.results.saved_scenarios import load_again, load_scenario
@@ -46,6 +48,7 @@ def sweep(
     progress: Progress | None = None,
     executor: Executor | None = None,
     jobs: int | None = None,
+    accept_changes: Accepted = False,
     **sections: Unpack[Sections],
 ) -> StudyResult:
     """Run all cells of a scenario's `sweep`. With `select`, then run the selected cells on the reporting seeds.
@@ -70,6 +73,8 @@ def sweep(
             or, if the scenario has Python objects, in this process.
         jobs: the largest number of tasks that the executor gets at once. The runs are divided among these tasks. By
             default, there is one task for each run, but at most 100 with submitit.
+        accept_changes: the names of values of a `file.py:name` in spite of which finished runs are reused, or True for
+            all. These runs get a note. Edited files and other objects of a script always get new runs.
         sections: as for `run`, such as `problem=fedsim.Network(...)` or `sweep={"algorithm.eta": [0.1, 1]}`.
 
     Raises:
@@ -94,11 +99,12 @@ def sweep(
         raise InputError("jobs: this is the number of tasks on an executor. Without one, set FEDSIM_CORES")
     workers = None if executor is None else Workers(executor, jobs)
     call = Call(scenario, [sections, overrides, short], folder)
+    run = partial(run_sweep, progress=progress, workers=workers, accepted=accept_changes)
     try:
         study = _load_as_sweep(scenario, sections, overrides, short)
     except InputError:
         if cell is None and (earlier := call.earlier(None)):
-            return run_sweep(_stored_sweep(earlier.folder), earlier.folder, progress, workers=workers)
+            return run(_stored_sweep(earlier.folder), earlier.folder)
         raise
     refuse_disagreement((*study.tuning, *study.runs), connected())
     if not study.is_sweep:
@@ -106,12 +112,12 @@ def sweep(
             "there is nothing to sweep. Give KEY=a,b,c or a sweep section in the scenario, or use `fedsim run`"
         )
     if cell is not None:  # The cells of an array job find their runs by their hashes.
-        return run_sweep(study, folder, progress, cell, workers)
+        return run(study, folder, cell=cell)
     earlier = call.earlier(study)
     if earlier and earlier.outranks_file:
         study = _stored_sweep(earlier.folder)
     new_call = None if earlier and earlier.has_begun else call
-    return run_sweep(study, earlier.folder if earlier else folder, progress, workers=workers, call=new_call)
+    return run(study, earlier.folder if earlier else folder, call=new_call)
 
 
 def _stored_sweep(root: Path) -> Study:
@@ -144,6 +150,7 @@ def run_sweep(
     cell: int | None = None,
     workers: Workers | None = None,
     call: Call | None = None,
+    accepted: Accepted = False,
 ) -> StudyResult:
     """Simulate the cells of a study that have not ended, or only the cell with the number `cell`; see `sweep`.
 
@@ -167,15 +174,15 @@ def run_sweep(
         if call:
             call.mark(study_folder, study)
         remove_own_markers(study_folder)
-        result = run_study(study, study_folder, progress, cell=cell, workers=workers)
+        result = run_study(study, study_folder, progress, cell=cell, workers=workers, accepted=accepted)
         return pinned(result) if connected().rank == 0 or (study_folder / STUDY).exists() else result
 
 
-def continue_sweep(source: Mapping[str, Any], root: Path, progress: Progress | None) -> StudyResult:
+def continue_sweep(source: Mapping[str, Any], root: Path, progress: Progress | None, accepted: Accepted) -> StudyResult:
     """Continue an interrupted sweep from the `source` in its `study.json`."""
     study = load_again(source)
     refuse_disagreement((*study.tuning, *study.runs), connected())
-    return run_sweep(study, root, progress=progress)
+    return run_sweep(study, root, progress=progress, accepted=accepted)
 
 
 def _refuse_unusable(root: Path) -> None:

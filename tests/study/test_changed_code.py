@@ -203,7 +203,7 @@ def test_an_interrupted_run_is_not_resumed_with_other_code(way, tmp_path):
     """The error names the module."""
     interrupted_run(write(tmp_path, way, 2), folder="study", at=2)
     write(tmp_path, way, 4)
-    with pytest.raises(InputError, match=r"(rules|mine)(\.py)? changed since the run started"):
+    with pytest.raises(InputError, match=r"(rules|mine)(\.py)?(, the value .*\.FACTOR)? changed since the run"):
         fedsim.resume("study")
     write(tmp_path, way, 2)
     assert fedsim.resume("study").runs[0].last("distance") == distance(0.02)

@@ -3,6 +3,7 @@
 CI tries each pair of a kind and a form with one of the events. `make test-long` tries all of them.
 """
 
+import ast
 import contextlib
 import importlib
 import inspect
@@ -128,9 +129,9 @@ class Events:
         if self.name in KINDS_THAT_KEEP_VALUES and "object" in self.project.form:
             self.assert_result(self.resumed())
             return
-        with pytest.raises(fedsim.InputError, match="accept_changes=True"):
+        with pytest.raises(fedsim.InputError, match="accept_changes=") as error:
             self.resumed()
-        result = self.resumed(accept_changes=True)
+        result = self.resumed(accept_changes=ast.literal_eval(str(error.value).rpartition("accept_changes=")[2]))
         assert "in spite of changes" in " ".join(result.runs[0].facts["notes"])
         self.assert_result(result)
 
@@ -144,6 +145,18 @@ class Events:
             with pytest.raises(fedsim.InputError, match="changed since"):
                 self.resumed()
             self.assert_result(self.sweep_of(self.project.start()), is_edited=True)
+
+    def loaded_file(self):
+        file = Path(f"{self.project.stem}.txt")
+        self.project.prelude = f"LOADED = float(np.loadtxt({file.name!r}))\n"
+        self.project.constant = "LOADED"
+        file.write_text(str(self.project.kind.constants[0]))
+        self.interrupt()
+        self.assert_result(self.sweep_of(self.project.start()))
+        file.write_text(str(self.project.kind.constants[1]))
+        with pytest.raises(fedsim.InputError, match="changed since"):
+            self.resumed()
+        self.assert_result(self.sweep_of(self.project.start()), is_edited=True)
 
     def workers(self):
         with pytest.MonkeyPatch.context() as patch:
@@ -192,6 +205,7 @@ class Events:
 
 def events_of(project):
     events = ["run", "sweep", "restart", "resume", "resume_after_edit", "extension", "accepted_edit", "executor"]
+    events += ["loaded_file"]
     events += ["hidden_input"] if project.is_probed else []
     events += ["workers"] if project.form in ("text", "variant:text") else []
     events += ["variants"] if project.place != "variant" else []

@@ -516,6 +516,7 @@ class Project:
         self.way, _, self.arrays = rest.partition("+")
         self.section = self.kind.key.partition(".")[0]
         self.constant = "{}"  # the code that stands for `@C@`
+        self.prelude = ""  # the code at the top of the user's files
         self.stem = f"users_code_{next(_numbers)}"
 
     @property
@@ -568,8 +569,8 @@ class Project:
     def _value(self, is_edited):
         kind = self.kind
         for name, text in {
-            self.stem: HEAD + textwrap.dedent(kind.code),
-            f"{self.stem}_helper": HEAD + kind.helper,
+            self.stem: HEAD + self.prelude + textwrap.dedent(kind.code),
+            f"{self.stem}_helper": HEAD + self.prelude + kind.helper,
         }.items():
             text = text.replace("@C@", self.constant.format(kind.constants[is_edited])).replace(
                 "@HELPER@", f"{self.stem}_helper"

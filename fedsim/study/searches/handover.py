@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedsim.results.inputs import Accepted
 from fedsim.results.models import allow_rebuilding
 from fedsim.results.result import TUNING
 from fedsim.study.execution.executors import Work, is_settled_and_unlocked
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def handed_over(searches: Searches) -> Iterator[Work]:
+def handed_over(searches: Searches, accepted: Accepted) -> Iterator[Work]:
     """Yield the work of the open searches. After this context, their tasks start no further run."""
     # The first cells make the study readable and resumable while its tasks wait in the queue.
     searches.create(first_runs := next(in_lockstep(searches.open), ()))
@@ -32,7 +33,7 @@ def handed_over(searches: Searches) -> Iterator[Work]:
         allow_further_attempt(searches.root / TUNING / run.folder)
     temporary = searches.root / TUNING / f".tasks-{uuid.uuid4().hex[:8]}"
     try:
-        yield _SearchWork(searches, temporary)
+        yield _SearchWork(searches, temporary, accepted)
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
 
@@ -51,7 +52,7 @@ def _sharing_runs(searches: Sequence[Search]) -> list[list[Search]]:
 class _SearchWork(Work):
     """Work that starts with a temporary folder for each search. If a task returns one, its runs take its place."""
 
-    def __init__(self, searches: Searches, temporary: Path) -> None:
+    def __init__(self, searches: Searches, temporary: Path, accepted: Accepted) -> None:
         study = searches.study
         super().__init__(until=None, on_ended=searches.progress)
         self.has_script_objects = any(run.needs_script for run in study.tuning)
@@ -63,7 +64,7 @@ class _SearchWork(Work):
         self._listed = searches.trials
         self._reported = set(self._listed) - {name for search in searches.open for name in search.trials}
 
-        shared = SharedStudy(study.source, searches.root.resolve(), searches.trial_list.refuse_changed_files)
+        shared = SharedStudy(study.source, searches.root.resolve(), searches.trial_list.refuse_changed_files, accepted)
         for number, group in enumerate(_sharing_runs([search for search in searches.open if not search.outcome])):
             place = temporary / str(number)
             place.mkdir(parents=True)

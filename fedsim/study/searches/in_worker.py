@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.results.folder import read_facts, write_facts
+from fedsim.results.inputs import Accepted
 from fedsim.results.result import TUNING
 from fedsim.results.saved_scenarios import load_again
 from fedsim.scenario.load import Study
@@ -45,6 +46,7 @@ class SharedStudy:
     source: Mapping[str, Any]
     root: Path
     refuse_changed_files: Callable[[], None]
+    accepted: Accepted = False
 
     @cached_property
     def study(self) -> Study:
@@ -130,7 +132,7 @@ def _carry(place: Path, assignment: Assignment, simulate: Callable[[Path, Scenar
     def create(batch: Batch) -> None:
         shared.refuse_changed_files()
         add_trials(batch, shared.root)
-        set_aside_outdated([(run, folder / run.folder) for run in batch], object_cache)
+        set_aside_outdated([(run, folder / run.folder) for run in batch], object_cache, shared.accepted)
         for run in batch:
             seeds_by_cell.setdefault(run.variant, set()).add(run.seed)
 
