@@ -17,8 +17,8 @@ def with_separate_recipes(facts: dict[str, Any]) -> dict[str, Any]:
 def with_weights_and_penalty(sections: dict[str, Any]) -> dict[str, Any]:
     """Return the sections of a run whose network starts from the data's seed, and penalises its norms."""
     sections = sections | {"weights_follow_seed": False}
-    problem = sections.get("problem")
-    keys = problem
+    problem: Any = sections.get("problem")
+    keys: Any = problem
     if hasattr(problem, "value"):  # an object of a script, with the keys that a sweep changes
         keys = {**getattr(problem.value, "_constructor_arguments", {}), **problem.changes}
     is_network = isinstance(keys, Mapping) and (keys.get("kind") == "module" or "penalise_norms" in keys)
