@@ -8,6 +8,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from support.runs import prepared_run
 from torch.utils.data import Subset, TensorDataset
 
 import fedsim
@@ -160,4 +161,22 @@ def test_dual_gradients_leave_no_trace_in_a_subclass_of_least_squares():
     problem = Own(Data(X, X[:, 0], {}, "own", "regression"), [np.array([0, 1]), np.array([2, 3])], l2=0.1)
     before = hashed(problem)
     problem.dual_gradient(torch.ones(2, 2, dtype=torch.float64), np.arange(2))
+    assert hashed(problem) == before
+
+
+def test_a_problem_does_not_depend_on_variables_that_its_step_does_not_read():
+    """It watches those that the step reads, and so refers to all variables of the script."""
+    script = {"torch": torch, "__name__": "__main__", "unrelated": 1}
+    exec("def step(model, batch):\n    return torch.nn.functional.mse_loss(model(batch[0]), batch[1])", script)
+    records = TensorDataset(torch.ones(4, 2), torch.ones(4, 1))
+    problem = prepared_run(
+        {
+            "topology": {"kind": "ring", "n": 4},
+            "problem": fedsim.Network(torch.nn.Linear(2, 1), records, step=script["step"]),
+            "algorithm": {"kind": "dproxsgt", "eta": 0.05},
+            "schedule": {"horizon": 1},
+        }
+    ).problem
+    before = hashed(problem)
+    script["unrelated"] = 2
     assert hashed(problem) == before
