@@ -13,7 +13,7 @@ def test_tiny_pieces_do_not_stall_at_a_rounding_error(monkeypatch, tmp_path):
     monkeypatch.setattr(shutdown, "perf_counter", lambda: next(clock))
     p = SimpleNamespace(kind=SimpleNamespace(in_rounds=False), scenario=SimpleNamespace(stop=None))
     for start in 0.3, 0.6, 0.7, 1.2:
-        runner = SimpleNamespace(now=start, seconds_per_unit=None, shared_seconds=0.0)
+        runner = SimpleNamespace(now=start, seconds_per_unit=None, shared_seconds=0.0, grain=0.0)
         runner.advance = lambda until, runner=runner: setattr(runner, "now", until)
         advancer = shutdown.Advancer(p, runner, tmp_path, 0.0, lambda: False)
         advancer.advance(math.nextafter(start, 2))

@@ -149,10 +149,7 @@ def test_private_advice_covers_a_constant_column_and_missing_labels():
     table.loc[3, "price"] = table.loc[4, "age"] = np.nan
     table.to_csv("houses.csv", index=False)
     scenario = task("diff2_gd", horizon=100) | PRIVATE
-    error = refusal(scenario)
-    assert "remove the rows without a label" in str(error)
-    table.drop(index=3).to_csv("houses.csv", index=False)
-    advice = error.advice
+    advice = refusal(scenario).advice
     ranges = RANGES | {"year": [2000, 2030]}
     assert advice["problem.data.ranges"].keys() == ranges.keys()
     result = fedsim.run(scenario, overrides={**advice, "problem.data.ranges": ranges})

@@ -44,6 +44,8 @@ VALUES = {
     "composite.low": [{"*": 0}],
     "composite.high": [{"*": 0.5}],
     "attempts": [1, 20],
+    "warm_up": [0.0, 2.5, "1 epoch"],
+    "offset": [0.5, 1.5],
     "hidden": [[3], [3, 3]],
     "size": [4, 2, 5, 1],
     "min_size": [4],

@@ -54,7 +54,7 @@ def test_a_cell_with_half_of_its_seeds_at_the_cap_is_repeated(monkeypatch, costs
 
     def run_with(cost):
         ending = SimpleNamespace(key="distance", bound=0.1)
-        return SimpleNamespace(status="finished", outcome="", ending=ending, facts={}, last=lambda _: cost)
+        return SimpleNamespace(status="finished", outcome="finished", ending=ending, facts={}, last=lambda _: cost)
 
     monkeypatch.setattr(capped_trials, "Result", run_with)
     assert capped_trials.ended_too_early(SimpleNamespace(cost="bytes"), dict(enumerate(costs)), 10) == repeated
