@@ -170,7 +170,7 @@ def _refuse_long(text: str, name: str, max_entries_by_section: Mapping[str, int]
             elif depth == 2:
                 n_children += 1
 
-            line = event.start_mark.line + 1
+            line = event.start_mark.line + 1  # pyright: ignore[reportOptionalMemberAccess]
             limit = max_entries_by_section.get(section, MAX_VALUES_PER_FILE)
             if n_children > limit * children_per_entry:
                 raise InputError(f"{name}:{line}: {section}: more than {limit:,} entries. Use several scenarios")

@@ -47,4 +47,4 @@ def write_sums(
     # allows only 65,535 on the other axes.
     n_programs = len(rows) * triton.cdiv(dim, block)
     kernel = _sums[(n_programs,)]  # pyright: ignore[reportIndexIssue]
-    kernel(rows, offsets, columns, weights, values, out, len(rows), dim, BLOCK=block)
+    kernel(rows, offsets, columns, weights, values, out, len(rows), dim, BLOCK=block)  # pyright: ignore[reportArgumentType]
