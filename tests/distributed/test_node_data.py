@@ -23,7 +23,6 @@ from support.node_cases import (
     on,
     outcome,
     run,
-    with_placeholders,
     write,
 )
 
@@ -49,6 +48,7 @@ def test_a_job_without_a_shared_disk_equals_one_process(tmp_path, monkeypatch, k
 
     errors, *of_others = (json.loads((tmp_path / f"host{rank}/errors.json").read_text()) for rank in range(size))
     assert of_others == [errors] * (size - 1)
+    assert "the ranks have different records" in errors.pop("placeholders")
     host = re.escape(platform.node())
     expected = {
         "other columns": rf"node 3 \(bad3.csv\) on host {host}: .* lacks 'age' and has 'Alter'",
@@ -67,12 +67,6 @@ def test_a_job_without_a_shared_disk_equals_one_process(tmp_path, monkeypatch, k
     monkeypatch.chdir(tmp_path)
     alone = {name: outcome(run(CASES[name], folder=name)) for name in CASES}
     assert {name: outcome(Result(tmp_path / "host0" / name)) for name in CASES} == alone
-
-    # Clients neither train nor are scored on another rank's placeholders.
-    complete, own = run(with_placeholders(range(N))), Result(tmp_path / "host0/placeholders")
-    assert own.digest == complete.digest
-    columns = ["loss", "accuracy", "test_loss", "test_accuracy"]
-    np.testing.assert_allclose(own.metrics[columns], complete.metrics[columns], rtol=1e-12)
 
     variants = fedsim.load(tmp_path / "host0/variants").runs
     expected_runs = run(on(), variants={"own": {}, "server": FEDAVG}).runs

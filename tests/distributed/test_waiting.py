@@ -89,8 +89,8 @@ def outcome(folder, algorithm, **sections):
 def resumed_just_before_an_observation(folder):
     """Return the times of a run that is resumed from its checkpoint at 0.3, which is less than 3 * 0.1."""
 
-    def interrupt(simulation, save=Simulation._save):
-        save(simulation)
+    def interrupt(simulation, is_optional, save=Simulation._save):
+        save(simulation, is_optional)
         raise Stopped
 
     sections = {"schedule": {"horizon": 2}, "record": {"every": 0.1}, "checkpoint": {"every": 0.3}}

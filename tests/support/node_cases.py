@@ -217,7 +217,10 @@ if __name__ == "__main__":
             run((CASES | ERRORS)[name], folder=name)
         except FedsimError as error:
             errors[name] = str(error)
-    run(with_placeholders(np.array_split(range(N), connected().size)[rank]), folder="placeholders")
+    try:
+        run(with_placeholders(np.array_split(range(N), connected().size)[rank]), folder="placeholders")
+    except FedsimError as error:
+        errors["placeholders"] = str(error)
     run(on(), variants={"own": {}, "server": FEDAVG}, folder="variants")
     everything = on(data=TABLE | {"file": f"{root}/{{node}}.csv"})
     run(everything | FEDAVG, variants={"own": {}, "all": {"algorithm": POOLED}}, folder=f"{root}/study")

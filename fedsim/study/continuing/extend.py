@@ -91,8 +91,8 @@ def longer_scenario(
     if reason := _reason_not_to_extend(run, old):
         raise InputError(f"{run.folder}: {reason}")
     _refuse_other_parameters(run, old, continued, cache)
-    # A run that is repeated from its start keeps nothing of its past.
-    return continued if _usable_checkpoints(run, new) else new
+    # A run that is repeated from its start keeps nothing of its past. Only rank 0 sees the checkpoints.
+    return continued if on_root(lambda: bool(_usable_checkpoints(run, new))) else new
 
 
 def _reason_not_to_extend(run: Result, scenario: Scenario) -> str:
