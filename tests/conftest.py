@@ -64,6 +64,11 @@ def pytest_collection_finish():
     gc.freeze()
 
 
+def pytest_unconfigure():
+    """Triton would report its frozen objects as leaks."""
+    gc.unfreeze()
+
+
 @pytest.fixture(scope="module", autouse=True)
 def _small_heap():
     """The same holds for the libraries and the compiled functions that the tests of a file have loaded."""
