@@ -60,7 +60,7 @@ def test_resumed_runs_on_the_device_equal_those_on_the_cpu(tmp_path):
     assert {name: results[name] for name in CASES if results[name]} == {}
 
 
-FEW_NETWORKS = ("lanes-unequal", "lanes-dataset", "loop-counter", "loop-torch-draw", "loop-mask")
+FEW_NETWORKS = ("lanes-unequal", "lanes-dataset", "loop-counter", "loop-torch-draw", "loop-mask", "loop-lstm-dropout")
 # The imitation has no autocast.
 OTHER_NETWORKS = sorted(LANE_CASES.keys() - {*FEW_NETWORKS, "lanes-bfloat16"})
 
