@@ -1,13 +1,12 @@
 """A lane records a node's training step as a CUDA graph, and replays it on a separate stream.
 
-The graph has the kernels of the plain loop, so dropout, batch norm and mixed precision need no code here. The order of
-the captures, streams and generators was tried on a GPU. The imitated device of the tests cannot show their races.
+The graph has the kernels of the plain loop, so dropout, batch norm and mixed precision need no code here. Only change
+the order of captures, streams and events if you can try it on a GPU. The imitated device cannot show their races.
 """
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
@@ -19,6 +18,7 @@ from fedsim.problems.networks.augment import Augment
 from fedsim.problems.networks.loop import Loop
 from fedsim.system.generators import generator_states, repeater
 
+STEPS_BEFORE_RECORDING = 3  # Libraries choose their algorithms and get their workspace for the stream.
 LARGEST_DIFFERENCE = 0.01  # of a replay, relative to the plain step. Atomic additions have no fixed order.
 
 
@@ -78,9 +78,10 @@ class Lane:
         self._buffers = layout.initial_buffers.clone()
         self._memory = torch.cuda.graph_pool_handle()
         self._graphs: list[torch.cuda.CUDAGraph] = []
+        self.recordings: dict[Hashable, Recording] = {}  # by the shape of their batch
 
-    def record(self, x: torch.Tensor, buffers: torch.Tensor, batch: Batch) -> Recording | None:
-        """Return a recording whose replay agrees with the plain step, or None if this step is not finite.
+    def record(self, shape: Hashable, x: torch.Tensor, buffers: torch.Tensor, batch: Batch) -> None:
+        """Add a recording whose replay agrees with the plain step, unless this step is not finite.
 
         Call it on the lane's stream. It leaves the global generators unchanged.
         """
@@ -88,13 +89,17 @@ class Lane:
         self._point.copy_(x)
         self._buffers.copy_(buffers)
         from_start = repeater()
-        with from_start():
-            before = _host_generator_states()
-            expected = [part.clone() for part in self._step(static)[0]]
-            if _host_generator_states() != before:
-                raise NotReplayable("it uses random numbers of the CPU", "Sample them with torch, on the GPU")
+        expected = []
+        for _ in range(STEPS_BEFORE_RECORDING):
+            with from_start():
+                before = _host_generator_states()
+                for own, given in zip(static.tensors, batch.tensors, strict=True):  # A step may change its batch.
+                    own.copy_(given)
+                expected = [part.clone() for part in self._step(static)[0]]
+                if _host_generator_states() != before:
+                    raise NotReplayable("it uses random numbers of the CPU", "Sample them with torch, on the GPU")
         if not all(part.isfinite().all() for part in expected):
-            return None
+            return
 
         graph = torch.cuda.CUDAGraph()
         self._graphs.append(graph)
@@ -107,13 +112,14 @@ class Lane:
         for plain, replayed in zip(expected[:2], outputs, strict=False):
             if not (replayed - plain).norm() <= tolerance * plain.norm():
                 raise NotReplayable("its replay differs from its plain step", "Let it use only its batch and weights")
-        return recording
+        self.recordings[shape] = recording
 
     def close(self) -> None:
         """Free all graphs together, since torch frees the workspace of a stream's products with any of them."""
         self.stream.synchronize()
         for graph in self._graphs:
             graph.reset()
+        self.recordings.clear()
 
     def _step(self, batch: Batch) -> tuple[list[torch.Tensor], list[int]]:
         network = self._network
@@ -130,13 +136,9 @@ class Lane:
             # Dropout and augmentation use the default generator. Lanes that shared its state would race for it.
             on_exit.callback(self.default_generator.graphsafe_set_state, self.default_generator.graphsafe_get_state())
             self.default_generator.graphsafe_set_state(self.generator)
-            # torch then raises an error before it waits for the GPU. CUDA's own error could leak the graph's memory.
-            on_exit.enter_context(warnings.catch_warnings(action="ignore"))
-            on_exit.callback(torch.cuda.set_sync_debug_mode, torch.cuda.get_sync_debug_mode())
             # Other threads, such as the watchdog of NCCL, may use the GPU meanwhile.
             graph.capture_begin(self._memory, capture_error_mode="thread_local")
             on_exit.callback(graph.capture_end)
-            torch.cuda.set_sync_debug_mode("error")
             yield
 
 
