@@ -11,10 +11,12 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim import InputError, Mean, Sampling, Serve, Shared, StepSize, SyncAlgorithm
-from fedsim.algorithms.estimators import probes_around
+from fedsim.algorithms.estimators import may_fail, probes_around
 from fedsim.api.algorithm import Draws, Oracle, Provenance, QueryCosts, Setting
 from fedsim.api.ranges import Count, Positive
 from fedsim.compression import Packed
+
+MOST_DOUBLINGS = 12  # of the distance in a search for a point with a value
 
 
 def _placeholder_messages(lengths: torch.Tensor, dtype: torch.dtype) -> Packed:
@@ -49,7 +51,8 @@ class DeComFL(SyncAlgorithm):
         s_p = (f_i(x + mu z_p) - f_i(x)) / mu,   x = x - (eta / P) sum_p s_p z_p
 
     All nodes then repeat the steps from the old model with the mean slopes, weighted by `problem.weights`. A client
-    that has missed rounds first downloads their slopes.
+    that has missed rounds first downloads their slopes. If a black box fails at the model for all clients, they move
+    it to the nearest of the points `x +- 2^j mu z_1` that has a value.
 
     Attributes:
         eta: step size, a number or a schedule.
@@ -123,7 +126,12 @@ class DeComFL(SyncAlgorithm):
         directions = torch.from_numpy(rng.shared("directions").standard_normal(shape)).to(s.x)
         slopes = self._slopes_of_local_steps(s.x, directions, f, rng)
         mean_slopes = await Mean(slopes, f.weights)
+        has_failed = bool(mean_slopes.isnan().any())
+        if has_failed:
+            mean_slopes = await Mean(slopes.nan_to_num(0.0), f.weights)
         x = self._repeat_steps(s.x, mean_slopes, directions, f)
+        if has_failed and not mean_slopes.any():
+            x = await self._out_of_failing_region(x, directions[0, 0], f)
 
         missed_rounds = s.missed + 1
         missed_rounds[0, clients] = 0
@@ -141,7 +149,7 @@ class DeComFL(SyncAlgorithm):
         for z in directions:
             slopes = self._slopes_along(z, x, f, rng)  # [clients, P]
             slopes_by_step.append(slopes)
-            x = self.step(x, slopes, z, f)
+            x = self.step(x, slopes.nan_to_num(0.0), z, f)
         return torch.cat(slopes_by_step, dim=1)
 
     def _repeat_steps(
@@ -151,6 +159,16 @@ class DeComFL(SyncAlgorithm):
         slopes_by_step = mean_slopes.split(self.directions, dim=1)  # K tensors [1, P]
         for slopes, z in zip(slopes_by_step, directions, strict=True):
             x = self.step(x, slopes, z, f)
+        return x
+
+    async def _out_of_failing_region(self, x: torch.Tensor, z: torch.Tensor, f: Oracle) -> torch.Tensor:
+        """Return the nearest point along `z [dim]` at which all clients have a value, or else `x [1, dim]`."""
+        for doublings in range(MOST_DOUBLINGS):
+            points = f.inside(x + self.mu * 2**doublings * torch.stack([z, -z]))
+            values = f.own(f.query(points.expand(len(f.nodes), -1, -1)))
+            means = await Mean(values.to(x), f.weights)
+            if not means.isnan().all():
+                return points[means.nan_to_num(torch.inf).argmin(dim=1)]
         return x
 
     async def _download_missed_slopes(self, s: State, clients: NDArray[np.int64]) -> None:
@@ -173,10 +191,14 @@ class DeComFL(SyncAlgorithm):
         await Serve(None, reply)  # the clients upload nothing
 
     def _slopes_along(self, z: torch.Tensor, x: torch.Tensor, f: Oracle, rng: Draws) -> torch.Tensor:
-        """Return the forward differences `[rows, P]` at x along the directions `z [P, dim]`. Failed ones are 0."""
+        """Return the forward differences `[rows, P]` at x along the directions `z [P, dim]`.
+
+        Those of a failed probe are 0. If a black box fails at x itself, they are nan.
+        """
         # Each client evaluates its x, followed by one nearby point for each direction: [rows, 1 + P, dim].
         probes, _ = probes_around(f, x, self.mu * z)
         points = torch.cat([x[:, None], probes], dim=1)
         values = f.own(f.query(points, batch=f.sample(self.batch, rng)))
         at_x, ahead = values[:, :1], values[:, 1:]
-        return ((ahead - at_x) / self.mu).nan_to_num(0.0).to(x)
+        slopes = ((ahead - at_x) / self.mu).nan_to_num(0.0).to(x)
+        return slopes.masked_fill(at_x.isnan(), torch.nan) if may_fail(f) else slopes

@@ -16,6 +16,7 @@ REGIONS = {
 METHODS = {
     "fzoos": ({"kind": "fzoos"}, 400),
     "fedzo": ({"kind": "fedzo", "estimator": {"kind": "gaussian", "directions": 3}}, 1200),
+    "decomfl": ({"kind": "decomfl", "eta": 0.05, "mu": 0.01, "directions": 3}, 1200),
 }
 
 
@@ -42,8 +43,7 @@ def in_empty_folder(tmp_path, monkeypatch):
 def test_a_method_reaches_the_best_point_outside_of_a_failing_region(method, region):
     cost = failing_in(region)
     value = cost(np.array(run_on(cost, *METHODS[method]).model()), 0)
-    # Single coordinates lead along a slanted edge only slowly, and FZooS takes few steps.
-    assert value - REGIONS[region][1] ** 2 < (0.02 if (method, region) == ("fzoos", "oblique") else 0.005)
+    assert value - REGIONS[region][1] ** 2 < 0.005
 
 
 @pytest.mark.slow
