@@ -6,13 +6,16 @@ import hashlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Protocol
 
+import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from fedsim.columns import Counts
 from fedsim.engine.sums import total
+from fedsim.parallel.collectives import compute_on_root
 
 if TYPE_CHECKING:
+    from fedsim.training.job import Job
     from fedsim.training.methods import Method
     from fedsim.training.model import Gradient
     from fedsim.training.objective import GradientRequest
@@ -97,13 +100,23 @@ def averaged(row: torch.Tensor, method: Method, weight: float = 1.0) -> torch.Te
     `row [dim + buffers]` is this rank's model: its parameters, followed by its running statistics (the buffers).
     The mean of all ranks' `weight` is 1.
     """
-    problem = method.problem
     mean = row.clone()
-    # The personal tensors, which `problem` calls local, are at the end of the parameters and of the buffers.
-    shared_parameters = slice(problem.dim - problem.local_dim)
-    shared_buffers = slice(problem.dim, len(row) - problem.local_buffers)
-    for shared in (shared_parameters, shared_buffers):
+    for shared in _shared_columns(row, method):
         # Clients of a server already have the same model, which a slow link need not carry again.
         if not _is_same_on_all_ranks(row[shared], method):
-            mean[shared] = total(weight * row[None, shared], method.layout) / problem.n
+            mean[shared] = total(weight * row[None, shared], method.layout) / method.problem.n
     return mean
+
+
+def robustly_averaged(row: torch.Tensor, start: torch.Tensor, rule: Any, method: Method, job: Job) -> torch.Tensor:
+    """Return `averaged` for a robust `rule`, which combines the changes since the round's `start`."""
+    shared = torch.cat([torch.arange(len(row))[columns] for columns in _shared_columns(row, method)])
+    changes = job.collect("optimizer.eval()", (row - start)[shared].numpy(), receives=job.transport.rank == 0)
+    combined = compute_on_root(lambda: {"change": rule(torch.from_numpy(np.stack(changes or ())), None)}, job.transport)
+    return row.index_copy(0, shared, start[shared] + combined["change"])
+
+
+def _shared_columns(row: torch.Tensor, method: Method) -> tuple[slice, slice]:
+    """Return the shared parameters and buffers. The personal tensors are at the end of both."""
+    problem = method.problem
+    return slice(problem.dim - problem.local_dim), slice(problem.dim, len(row) - problem.local_buffers)

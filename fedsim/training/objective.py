@@ -64,6 +64,7 @@ class LoopProblem(Problem):
         ask: returns the gradient for a request. The driver of the method sets it.
         is_sampled: whether the method has a `batch`, so that a gradient without one means all records.
         batches: number of batches that the method has sampled.
+        common_row: the node's version of the common model while its personal model trains, or else None.
     """
 
     kind = "training loop"
@@ -73,6 +74,7 @@ class LoopProblem(Problem):
     skips_vary = True  # Any step of the loop may leave out a tensor.
 
     ask: Callable[[GradientRequest], Gradient]
+    common_row: torch.Tensor | None = None
 
     def __init__(
         self, model: LoopModel, records: NDArray[np.int64], is_weighted: bool, L: float | None, mu: float | None
@@ -197,6 +199,9 @@ class LoopOracle(BlockOracle):
         if rows is not None and not rows.all():
             raise cannot_give(IDLE_NODES)
         return super().gradient(x, batch, rng, **loss)
+
+    def show_common_models(self, x: torch.Tensor) -> None:
+        self.problem.common_row = self.whole(x)[0]
 
     def delegate(self, work: Any, x: torch.Tensor, metrics: Sequence[str] = ()) -> NoReturn:
         raise cannot_give(OTHER_LOSSES)

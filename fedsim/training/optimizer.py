@@ -15,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from fedsim.algorithms.compressed_server import DIANA, EF21
 from fedsim.algorithms.optimisers import SGD, Adam, Muon
+from fedsim.algorithms.personalised import Ditto, FedAvgFT, FedRep, PFedMe
 from fedsim.algorithms.sgd import AllReduceSGD
 from fedsim.api.algorithm import Algorithm, SyncAlgorithm
 from fedsim.errors import FedsimWarning, InputError, quoted
@@ -23,7 +24,7 @@ from fedsim.system.generators import repeater
 from fedsim.topology.topology import Topology
 from fedsim.training import moments, rank_files
 from fedsim.training.balancers import connect_balancers
-from fedsim.training.driver import Driver, averaged
+from fedsim.training.driver import Driver, averaged, robustly_averaged
 from fedsim.training.groups import Groups
 from fedsim.training.job import UNEQUAL_LOADERS, joined
 from fedsim.training.methods import Options, method_of
@@ -308,7 +309,7 @@ class Optimizer(torch.optim.Optimizer):
     def eval(self, own: bool = False) -> None:
         """Load the trained model, until `train` is called. All ranks call this.
 
-        Within a round, this is the mean of the nodes' models after their local steps so far.
+        Within a round, this is the mean or robust mean of the nodes' models after their local steps so far.
         If the script has loaded or changed the weights since the last step, they stay in the model.
 
         Args:
@@ -326,7 +327,7 @@ class Optimizer(torch.optim.Optimizer):
                 FedsimWarning,
                 stacklevel=2,
             )
-        if any(n_open_steps) and self._has_local_models(own):
+        if any(n_open_steps) and self._has_local_models:
             self._model.begin_evaluation(self._local_model(own))
             return
         if any(n_open_steps) and hasattr(self._method.algorithm, "local_steps"):
@@ -338,18 +339,25 @@ class Optimizer(torch.optim.Optimizer):
             )
         self._model.begin_evaluation(self._driver.output() if own else self._common_model())
 
-    def _has_local_models(self, own: bool) -> bool:
-        """Return whether the points within a round are the nodes' versions of the model that `eval` loads."""
+    @property
+    def _has_local_models(self) -> bool:
+        """Whether fedsim knows the nodes' models within a round. A custom method's point may be any of its models."""
         algorithm = self._method.algorithm
-        # With several models, the point may belong to any of them. A mean would bypass a robust rule.
-        is_robust = getattr(algorithm, "robust", None) is not None
-        return hasattr(algorithm, "local_steps") and not algorithm.models() and (own or not is_robust)
+        is_known = not algorithm.models() or type(algorithm) in (Ditto, FedAvgFT, FedRep, PFedMe)
+        return hasattr(algorithm, "local_steps") and is_known
 
     def _local_model(self, own: bool) -> torch.Tensor:
-        """Return this node's present point with its statistics, or the mean of all nodes. All ranks call this."""
+        """Return this node's present model with its statistics, or the mean of all nodes. All ranks call this."""
+        algorithm, problem = self._method.algorithm, self._method.problem
         point, statistics, _ = self._driver.request
         row = point.cpu() if statistics is None else torch.cat([point.cpu(), statistics.cpu()])
-        return row if own else averaged(row, self._method, float(self._method.problem.scale[self.rank]))
+        if own:  # These two methods first train the common model.
+            is_unchanged = isinstance(algorithm, Ditto | FedAvgFT) and problem.common_row is None
+            return self._driver.output() if is_unchanged else row
+        row = row if problem.common_row is None else problem.common_row.cpu()
+        if rule := getattr(algorithm, "robust", None):
+            return robustly_averaged(row, self._common_model(), rule, self._method, self._job)
+        return averaged(row, self._method, float(problem.scale[self.rank]))
 
     @property
     def _has_one_state(self) -> bool:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 import numpy as np
 import torch
@@ -298,6 +298,7 @@ class _RoundStart(Feature):
         self.draws = self._oracle.draws
         self._statistics = self._oracle.buffers
         self.n_gradients = 0
+        cast(LoopOracle, self._oracle).problem.common_row = None
 
     def begin_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort) -> None:
         """Reject a federated round in which only some clients participate."""

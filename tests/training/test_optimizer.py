@@ -200,13 +200,38 @@ def test_an_evaluation_in_a_round_changes_nothing():
     assert torch.equal(flat(models[0]), flat(models[1]))
 
 
-@pytest.mark.parametrize("keys", [{"kind": "ditto"}, {"kind": "fedavg", "robust": "median"}])
-def test_an_evaluation_warns_if_it_cannot_include_the_open_round(keys):
-    model = network()
-    optimizer = fedsim.Optimizer(model, keys | {"lr": 0.1, "local_steps": 3}, "server")
-    step(model, optimizer, BATCHES[0])
-    with pytest.warns(UserWarning, match="after round 0, without the last 1 local steps"):
+@pytest.mark.parametrize("own", [False, True])
+@pytest.mark.parametrize(
+    ("keys", "n_steps", "shorter"),
+    [
+        ({"kind": "ditto", "local_steps": 2, "personal": 3}, 3, {"personal": 1}),
+        ({"kind": "fedavg", "robust": "median", "local_steps": 5}, 2, {"local_steps": 2}),
+    ],
+)
+def test_an_evaluation_in_a_round_has_the_models_of_a_round_that_ends_there(keys, n_steps, shorter, own):
+    shown = []
+    for algorithm in keys, keys | shorter:
+        model = network(norm=True)
+        optimizer = fedsim.Optimizer(model, algorithm | {"lr": 0.1}, "server")
+        for batch in BATCHES[:n_steps]:
+            step(model, optimizer, batch)
+        optimizer.eval(own=own)
+        shown.append((flat(model), optimizer.round))
+    torch.testing.assert_close(shown[0][0], shown[1][0])
+    assert [n_rounds for _, n_rounds in shown] == [0, 1]
+
+
+def test_an_evaluation_in_a_round_of_pfedme_has_the_common_model_after_its_last_step():
+    shown = []
+    for local_steps in 1, 3:
+        model = network()
+        keys = {"kind": "pfedme", "lr": 0.01, "inner_steps": 2, "local_steps": local_steps}
+        optimizer = fedsim.Optimizer(model, keys, "server")
+        step(model, optimizer, BATCHES[0])
         optimizer.eval()
+        shown.append(flat(model))
+    torch.testing.assert_close(*shown)
+    assert not torch.equal(shown[1], flat(network()))
 
 
 def test_a_state_from_the_middle_of_a_round_warns_and_restarts_the_round():

@@ -212,3 +212,17 @@ def test_an_evaluation_within_a_round_has_the_weighted_mean_of_the_local_models(
     torch.testing.assert_close(shown, first / 4 + 3 * second / 4)
     assert torch.equal(shown, also_shown)
     assert torch.equal(resumed, first)
+
+
+def open_robust_round(rank):
+    model = network()
+    optimizer = fedsim.Optimizer(model, {"kind": "fedavg", "lr": 0.1, "local_steps": 5, "robust": "median"}, "server")
+    step(model, optimizer, RECORDS[rank])
+    local = flat(model)
+    optimizer.eval()
+    return torch.stack([local, flat(model)])
+
+
+def test_an_evaluation_within_a_robust_round_has_the_median_of_the_local_models(tmp_path):
+    local, shown = torch.stack(returned(open_robust_round, 3, tmp_path)).unbind(dim=1)
+    torch.testing.assert_close(shown, local.median(dim=0).values.expand(3, -1))
