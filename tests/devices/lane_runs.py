@@ -19,6 +19,7 @@ import fedsim  # noqa: E402
 from fedsim.errors import Stopped  # noqa: E402
 from fedsim.problems.networks.lane import Recording  # noqa: E402
 from fedsim.runtime import shutdown  # noqa: E402
+from fedsim.runtime.observing import metric_times  # noqa: E402
 from fedsim.study.check import as_text  # noqa: E402
 from fedsim.testing.device_cases import BALANCED, DP_GD, EXPERTS, MLP, RECORD, network, normed, plain  # noqa: E402
 
@@ -72,6 +73,19 @@ def rounds():
 def train_loss():
     runs = [run(network(partial(deep, 1)), engine={"lanes": most}, metric="train_loss")[0] for most in (0, 16)]
     return [result.metrics.train_loss.tolist()[1:] for result in runs]
+
+
+def rows_of_metrics():
+    """Each of four nodes has 20 training records, so an epoch has five rounds. There are 20 test records."""
+    data = {"kind": "synthetic_classification", "samples": 25, "dim": 6, "classes": 3, "held_out": 0.2}
+    sections = {"topology": {"kind": "ring", "n": 4}, "algorithm": DSGD, "schedule": {"horizon": 22}}
+    sections["problem"] = MLP | {"data": data, "partition": "iid"}
+    rows = {}
+    with mock.patch.object(metric_times, "GROWTH_BY_SIZE", {0: 1.05}):
+        for name, listed in {"loss": None, "node_test_accuracy": ["node_test_accuracy"]}.items():
+            result = fedsim.run(**sections, record={"metrics": listed}, engine={"device": "cuda"}, folder=next(FOLDERS))
+            rows[name] = result.metrics.dropna(subset=name)["round"].tolist()
+    return rows
 
 
 def memory():

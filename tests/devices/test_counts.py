@@ -25,6 +25,7 @@ def test_the_work_of_python_in_a_round_does_not_grow_with_the_layers(measured):
     for name, (most_operations, most_waits) in {"sgd": (80, 12), "top-k": (190, 18)}.items():
         shallow, deep = counts[f"{name} 1"], counts[f"{name} 3"]
         assert shallow["replays"] == deep["replays"] == 3
+        assert shallow["events"] == deep["events"] == 1
         assert shallow["operations"] == deep["operations"] <= most_operations
         assert shallow["waits"] == deep["waits"] <= most_waits
 
@@ -34,6 +35,11 @@ def test_lanes_give_the_train_loss_of_the_plain_loop(measured):
     plain, in_lanes = measured("train_loss")
     assert in_lanes == plain
     assert len(set(plain)) == 4
+
+
+def test_default_metrics_read_no_more_records_than_the_rounds_between_them(measured):
+    """The mean model needs 100 records, and the models of all nodes at most 160. A round trains on 16."""
+    assert measured("rows_of_metrics") == {"loss": [0, 6, 12, 18, 22], "node_test_accuracy": [0, 10, 20, 22]}
 
 
 def test_little_free_memory_gives_fewer_lanes_and_the_same_digest(measured):
