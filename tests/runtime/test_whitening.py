@@ -116,6 +116,14 @@ def test_experiments_and_independent_columns_are_not_whitened(sections):
 
 
 @pytest.mark.slow
+def test_momentum_is_not_whitened_if_the_penalty_gives_most_of_the_curvature():
+    """This is the README's example. With its cautious mu in z, it would need 16,800 communications instead of 9,500."""
+    for l2, is_whitened in (0.1, False), (1e-4, True):
+        problem = {"kind": "logistic", "l2": l2, "data": {"kind": "breast_cancer", "normalise": "rows"}}
+        assert bool(prepared_run(scenario(problem, "dadao")).whitened) == is_whitened
+
+
+@pytest.mark.slow
 def test_a_wide_sparse_table_is_only_whitened_if_its_condition_number_pays_for_it():
     features = scipy.sparse.random_array((400, 500), density=0.004, rng=0, format="csr")
     for l2, is_whitened in (1e-3, False), (1e-6, True):
