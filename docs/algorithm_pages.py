@@ -35,7 +35,10 @@ from fedsim.report.sources import MEANING as PROVENANCE
 ROOT = Path(__file__).parent.parent
 BLOCK = re.compile(r"(?:^    .*\n?)+", re.MULTILINE)
 # A paragraph that only refers to the options of another method. The page lists these options itself.
-AS_IN_OTHER = re.compile(r"^The (other )?options? (`\w+`,? |and )*(works? as in|are those of) `\w+`\.\n\n", re.M)
+AS_IN_OTHER = re.compile(
+    r"^The (other )?options? (`\w+`,? |and )*(works? as in|are those of) `\w+`(, but `eta` is required)?\.(\n\n| )",
+    re.M,
+)
 NETWORKS = """## Networks without a server
 
 - **graph:** whether the method needs an undirected graph, or also supports directed graphs.

@@ -245,12 +245,13 @@ def command_line_page() -> str:
     # Every command has `--help`, so only the first list names it.
     first, option, rest = text.partition("* `--help`: Show this message and exit.\n")
     text = first + option + rest.replace(option, "").replace("**Options**:\n\n\n", "")
+    text = re.sub(r"\*\*Usage\*\*:\n\n```console\n\$ (.*)\n```", r"`\1`", text)
     return f"# Command line\n\n{_with_common_options(text).partition(chr(10))[2].strip()}\n"
 
 
 def _with_common_options(text: str) -> str:
     """Return typer's page, in which options that many commands have are described once, and only named afterwards."""
-    counts = Counter(re.findall(r"^\* `--.*\n", text, re.MULTILINE))
+    counts = Counter(re.findall(r"^\* `.*\n", text, re.MULTILINE))
     common = {line: line.split("`")[1].split()[0] for line, count in counts.items() if count >= MANY_COMMANDS}
     start, *sections = re.split(r"^(?=## )", text, flags=re.MULTILINE)
     pieces = [start, "## Common options\n\n", *common, "\n"]
@@ -258,6 +259,7 @@ def _with_common_options(text: str) -> str:
         lines = section.splitlines(keepends=True)
         names = ", ".join(f"`{common[line]}`" for line in lines if line in common)
         pieces.append("".join(line for line in lines if line not in common).replace("**Options**:\n\n\n", ""))
+        pieces[-1] = pieces[-1].replace("**Arguments**:\n\n\n", "")
         pieces.append(f"[Common options](#common-options): {names}.\n\n" if names else "")
     return "".join(pieces)
 
