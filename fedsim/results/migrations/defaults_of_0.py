@@ -8,6 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from fedsim.results.migrations.methods_of_1 import Method
+
 _FILE_KINDS = ("csv", "parquet", "npz", "libsvm")
 _ALGORITHM_KEYS = {
     **{kind: {"equalise_speeds": False} for kind in ("gossip_sgd", "a2cid2")},
@@ -39,18 +41,14 @@ def with_defaults(sections: dict[str, Any], base: Path) -> dict[str, Any]:
 
 def _with_algorithm_defaults(section: Any, base: Path) -> Any:
     """Return the section or the object of a method, also of a custom subclass, without the later value `auto`."""
-    from fedsim.scenario.learning_rate import algorithm_class  # It loads torch, which reading results does not need.
-
-    cls = algorithm_class(section, base) or object
-    method: Any = getattr(section, "value", cls)
-    keys = {
-        key: value
-        for parent in cls.__mro__
-        for key, value in _ALGORITHM_KEYS.get(vars(parent).get("kind", ""), {}).items()
-        if getattr(method, key, None) == "auto"
-    }
+    method = Method.of(section, base)
+    keys = {key: value for name in method.names for key, value in _ALGORITHM_KEYS.get(name, {}).items()}
     if not isinstance(section, Mapping):
-        return replace(section, value=method.derived(**keys)) if keys and method is not cls else section
+        given = getattr(section, "value", None)
+        keys = {key: value for key, value in keys.items() if getattr(given, key, None) == "auto"}
+        is_object = not isinstance(given, type)
+        return replace(section, value=section.value.derived(**keys)) if keys and is_object else section
+    keys = {key: value for key, value in keys.items() if method.own.get(key, "auto") == "auto"}
     if isinstance(count := section.get("participants"), float) and count.is_integer():
         section = {**section, "participants": int(count)}
     return keys | dict(section)
