@@ -1,12 +1,14 @@
 """Parameters that share memory train as in torch, and a network without a gradient is an error."""
 
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 import torch
 from torch import nn
 
 import fedsim
+from fedsim.system.kept_rules import Rules, under_rules
 
 X = torch.randn(40, 4, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
 DESCENT = {"kind": "fedavg", "local_steps": 1, "lr": 0.5}  # On equal shares, this is gradient descent.
@@ -53,6 +55,15 @@ def test_equal_and_disjoint_views_of_one_memory_train_as_in_torch(views):
 def test_any_other_overlap_is_an_error_that_names_both_parameters(views):
     with pytest.raises(fedsim.InputError, match=r"0\.weight and 2\.weight share memory"):
         trained(autoencoder(views))
+
+
+@pytest.mark.slow
+def test_a_run_that_has_started_with_separate_parameters_keeps_them():
+    """Its checkpoint has a value for each of them."""
+    problem = fedsim.Network(autoencoder(lambda w: (w[:, :4], w[:, :4])), (X, X), loss=nn.MSELoss())
+    assert problem.problem(2, 0, Path(), "uniform").dim == 16
+    with under_rules(Rules(unties_parameters=True)):
+        assert problem.problem(2, 0, Path(), "uniform").dim == 32
 
 
 class Detached(nn.Linear):
