@@ -44,7 +44,7 @@ def lines_on_gaps(p: Prepared) -> list[str]:
     names_by_effect = {
         of_numbers: data.preparation.ranges,
         "have none of the categories": dict(data.one_hot),
-        "are labels, so their records add no gradient and are not scored": [data.label],
+        "leave their records without a label. These add no gradient, and are not scored": [data.label],
     }
     lines = []
     for effect, names in names_by_effect.items():
