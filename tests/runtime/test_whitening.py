@@ -116,10 +116,10 @@ def test_experiments_and_independent_columns_are_not_whitened(sections):
 
 
 @pytest.mark.slow
-def test_momentum_is_not_whitened_if_the_penalty_gives_most_of_the_curvature():
-    """This is the README's example. With its cautious mu in z, it would need 16,800 communications instead of 9,500."""
-    for l2, is_whitened in (0.1, False), (1e-4, True):
-        problem = {"kind": "logistic", "l2": l2, "data": {"kind": "breast_cancer", "normalise": "rows"}}
+def test_momentum_on_classes_is_not_whitened_if_the_penalty_bounds_the_condition_number():
+    """The classes of the guide's first example are nearly separable, so it would need twice as many gradients."""
+    for l2, is_whitened in (0.01, False), (1e-5, True):
+        problem = {"kind": "logistic", "l2": l2, "data": {"kind": "breast_cancer", "normalise": "columns"}}
         assert bool(prepared_run(scenario(problem, "dadao")).whitened) == is_whitened
 
 
