@@ -60,11 +60,10 @@ def test_a_moving_average_is_tested_and_swapped_back(swaps_first):
     assert torch.equal(flat(model), flat(twin))
 
 
-@pytest.mark.filterwarnings("ignore:.*without the last 1 local steps")
 def test_a_change_of_one_tensor_is_not_mixed_with_the_point_of_the_node():
-    """It is an error before `eval`, and is kept afterwards. A robust method shows its last complete round."""
+    """It is an error before `eval`, and is kept afterwards. The point of pFedMe is its personal model."""
     model = network()
-    optimizer = fedsim.Optimizer(model, {"kind": "fedavg", "lr": 0.1, "local_steps": 2, "robust": "median"}, "server")
+    optimizer = fedsim.Optimizer(model, {"kind": "pfedme", "lr": 0.01, "local_steps": 2}, "server")
     step(model, optimizer, BATCHES[0])
     bias = model[0].bias.detach().clone()
     model[0].bias.data.zero_()
