@@ -107,6 +107,25 @@ RUNS = {
     "converging": {"topology": {"kind": "ring", "n": 5}, "problem": RIDGE, "algorithm": {"kind": "dproxsgt"}},
     # Its state has the noisy means and deviations of the columns.
     "standardised": {**PRIVATE, "privacy": {**GUARANTEE, "secure_noise": False}},
+    # Its state has the whitened coordinates.
+    "whitened": {
+        "topology": {"kind": "ring", "n": 5},
+        "problem": {"kind": "least_squares", "data": {"kind": "diabetes", "normalise": "columns"}},
+        "algorithm": {"kind": "dproxsgt"},
+    },
+    # Its checkpoints have the moments of exact diffusion, and the losses of the batches since the last row.
+    "recipe": {
+        "topology": {"kind": "ring", "n": 4},
+        "problem": NETWORK,
+        "algorithm": {
+            "kind": "exact_diffusion",
+            "eta": {"kind": "step", "from": 0.05, "warm_up": "1 epoch", "warm_up_from": 0.1, "at": [0.7]},
+            "optimiser": {"kind": "sgd", "momentum": 0.9},
+            "batch": {"size": 4, "kind": "epoch"},
+        },
+        "schedule": {"horizon": "3 epochs"},
+        "record": {"every": 4, "metrics": ["train_loss", "loss"]},
+    },
 }
 # These runs finish, so their folders have the categories and moments of the tables.
 SCALED = {**SITES, "normalise": "columns"}
@@ -179,7 +198,7 @@ def main(root: Path) -> None:
     data = shutil.copytree(Path(__file__).parents[2] / "search" / "sites", root / "data")
     expected = {}
     for name, sections in RUNS.items():
-        scenario = {"name": name, **sections, **COMMON}
+        scenario = {"name": name, **COMMON, **sections}
         folder = root / "interrupted" / name
         with _beside(data, folder):
             last = fedsim.run(scenario, folder=name).metrics.iloc[-1].to_dict()
