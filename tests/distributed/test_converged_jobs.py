@@ -29,7 +29,8 @@ def test_a_job_has_the_end_and_the_digest_of_one_process(file, method, launchers
     for node in range(8):
         table[node::8].to_csv(tmp_path / f"{node}.csv", index=False)
     text = SCENARIO.replace("FILE", file).replace("METHOD", method)
-    (tmp_path / "s.yaml").write_text(text if "dadao" in method else text.replace("0.01", "0.3"))
+    # With this l2, DADAO only whitens a squared error.
+    (tmp_path / "s.yaml").write_text(text.replace(*("logistic", "ridge") if "dadao" in method else ("0.01", "0.3")))
 
     assert cli("run", "s.yaml", "--no-plot", "--folder", "alone", cwd=tmp_path).returncode == code
     alone = fedsim.load(tmp_path / "alone")
