@@ -49,21 +49,14 @@ def take_screenshots(folder: Path) -> None:
             page.goto((folder / study / "report.html").as_uri())
             page.wait_for_timeout(2500)
             top, bottom = (page.locator(element).bounding_box() for element in (first, last))
-            clip = {
-                "x": 16,
-                "y": top["y"] - 12,
-                "width": 1168,
-                "height": bottom["y"] + bottom["height"] - top["y"] + 24,
-            }
+            clip = {"x": 16, "y": top["y"] - 12, "width": 1168, "height": bottom["y"] + bottom["height"] - top["y"] + 24}
             page.screenshot(path=folder / f"{name}.png", clip=clip)
 
 
 def store(folder: Path) -> None:
     for picture in folder.glob("*.png"):
         # A palette makes the files three times smaller.
-        image = (
-            Image.open(picture).convert("RGB").quantize(256, Image.Quantize.MAXCOVERAGE, 2, dither=Image.Dither.NONE)
-        )
+        image = Image.open(picture).convert("RGB").quantize(256, Image.Quantize.MAXCOVERAGE, 2, dither=Image.Dither.NONE)
         image.save(DOCS / "pictures" / picture.name, optimize=True)
     for film in folder.glob("*.gif"):
         frames = [frame.convert("RGB") for frame in ImageSequence.Iterator(Image.open(film))][::4]
