@@ -258,8 +258,8 @@ def _with_common_options(text: str) -> str:
     for section in sections:
         lines = section.splitlines(keepends=True)
         names = ", ".join(f"`{common[line]}`" for line in lines if line in common)
-        pieces.append("".join(line for line in lines if line not in common).replace("**Options**:\n\n\n", ""))
-        pieces[-1] = pieces[-1].replace("**Arguments**:\n\n\n", "")
+        own = "".join(line for line in lines if line not in common)
+        pieces.append(re.sub(r"\*\*(Options|Arguments)\*\*:\n\n\n", "", own))
         pieces.append(f"[Common options](#common-options): {names}.\n\n" if names else "")
     return "".join(pieces)
 
