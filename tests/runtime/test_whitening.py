@@ -117,7 +117,7 @@ def test_experiments_and_independent_columns_are_not_whitened(sections):
 
 @pytest.mark.slow
 def test_momentum_on_classes_is_not_whitened_if_the_penalty_bounds_the_condition_number():
-    """The classes of the guide's first example are nearly separable, so it would need twice as many gradients."""
+    """The classes of the guide's first example are nearly separable, so whitening would double its gradients."""
     for l2, is_whitened in (0.01, False), (1e-5, True):
         problem = {"kind": "logistic", "l2": l2, "data": {"kind": "breast_cancer", "normalise": "columns"}}
         assert bool(prepared_run(scenario(problem, "dadao")).whitened) == is_whitened
