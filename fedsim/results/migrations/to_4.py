@@ -1,0 +1,31 @@
+"""Converts the files of version 0.17.0."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from fedsim.results.migrations import Facts, Files
+
+
+def run(facts: Facts, files: Files) -> Facts:
+    return facts
+
+
+def study(facts: Facts, runs: Callable[[], list[Facts]]) -> Facts:
+    return facts
+
+
+def checkpoint(arrays: dict[str, Any]) -> dict[str, Any]:
+    return arrays
+
+
+def preparation(content: Facts) -> Facts:
+    return content
+
+
+def with_defaults(sections: dict[str, Any], base: Path) -> dict[str, Any]:
+    """Return the sections of one run, with the old value of each changed default that they do not set."""
+    return sections
