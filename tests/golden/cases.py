@@ -173,6 +173,7 @@ CASES: dict[str, Section | list[Section]] = {
     "scaffold_zo": _case(SERVER, BLACK_BOX, {"kind": "scaffold_zo", "local_steps": 3, "participants": 3}),
     "fd_sgd": _case(SERVER, BLACK_BOX, {"kind": "fd_sgd", "step": 0.01}),
     "fedavg": _case(SERVER, NETWORK, {"kind": "fedavg", **LOCAL, "batch": EPOCH, "participants": 3}),
+    "fedsam": _case(SERVER, SOFTMAX, {"kind": "fedsam", **LOCAL, "rho": 0.1}),
     "fedprox": _case(SERVER, SOFTMAX, {"kind": "fedprox", **LOCAL, "gamma": 0.1}),
     "scaffold": _case(SERVER, LOGISTIC, {"kind": "scaffold", **LOCAL, "participants": 3}),
     "fednova": _case(
