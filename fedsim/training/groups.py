@@ -6,6 +6,7 @@ runs here therefore belongs to a subclass in which these options are properties.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Sequence
 from functools import partial
 from operator import attrgetter
@@ -14,14 +15,15 @@ from typing import Any, NamedTuple
 import torch
 
 from fedsim.algorithms.diloco import DiLoCo
-from fedsim.algorithms.gradient_method import WithCorrection, growth
+from fedsim.algorithms.gradient_method import WithCorrection, share_of_peak
 from fedsim.algorithms.on_gradients import WithEta
 from fedsim.algorithms.optimisers import SGD, Adam, Muon
 from fedsim.algorithms.spaces import step_key
 from fedsim.api.algorithm import Algorithm
 from fedsim.api.frozen import field_values, with_fields
+from fedsim.api.step_sizes import STEEP_RISE, note_on_rise
 from fedsim.components.registry import comes_with_fedsim
-from fedsim.errors import InputError
+from fedsim.errors import FedsimWarning, InputError
 from fedsim.training.model import START_AGAIN, Gradient, LoopModel
 from fedsim.training.updates import GroupedUpdate
 
@@ -58,7 +60,7 @@ class Groups:
         step_key: dotted key of the method's step size, or None if `lr` cannot change it.
         current: the values of each group in the latest step.
         pinned: the values that this round has read, or None.
-        last_step: the step size that the last round has read, or 0.
+        peak: the largest step size that an earlier round has read, or 0.
         update: applies the method's optimiser to each group, or None if it has none or has schedules of its own.
     """
 
@@ -94,7 +96,7 @@ class Groups:
 
         self.current: list[Scheduled] = []
         self.pinned: list[Scheduled] | None = None
-        self.last_step = 0.0
+        self.peak = 0.0
         self._decays: list[float] = []
         self._group_of_tensor: list[int] = []
         self._parameter_ids: set[int] | None = None
@@ -125,6 +127,7 @@ class Groups:
         if group_by_id.keys() != self._parameter_ids:
             raise InputError(f"model: param_groups has gained or lost parameters. {START_AGAIN}")
 
+        self._warn_of_rise(float(groups[0]["lr"]))
         self._check_lrs(sorted({float(group["lr"]) for group in groups}))
         decays = [float(group["weight_decay"]) for group in groups]
         if self._optimiser and not self.update and set(decays) != {self.defaults["weight_decay"]}:
@@ -137,6 +140,12 @@ class Groups:
             Scheduled(float(group["lr"]), float(group.get("momentum", 0)), *map(float, group.get("betas", (0, 0))))
             for group in groups
         ]
+
+    def _warn_of_rise(self, lr: float) -> None:
+        """Warn if a scheduler restarts the step size of a method whose formula magnifies this."""
+        last = self.current[0].step if self.current else self.peak
+        if self._algorithm._magnifies_rises and last < self.peak and lr > STEEP_RISE * last:
+            warnings.warn(f"lr: {note_on_rise(self._algorithm.called)}", FedsimWarning, stacklevel=5)
 
     def _check_lrs(self, lrs: list[float]) -> None:
         """Raise an error if the method cannot use these different values of `lr`."""
@@ -179,7 +188,7 @@ class Groups:
         elif self.step_key:
             members[self.step_key] = self._property("step", self.step_key)
             if isinstance(algorithm, WithCorrection):
-                members["_step_growth"] = property(lambda method: growth(self.last_step, method.step))
+                members["_share_of_peak"] = property(lambda method: share_of_peak(method.step, self.peak))
 
         if self.update:
             names = ("momentum",) * ("momentum" in self.defaults) + ("beta1", "beta2") * ("betas" in self.defaults)

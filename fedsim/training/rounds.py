@@ -140,14 +140,14 @@ class RoundsDriver:
         if self._round_start.pinned_before_gradients is not None:
             saved["groups"] = np.array(self._round_start.pinned_before_gradients)
         if isinstance(self._algorithm, WithCorrection):
-            saved["last step"] = np.array([self._groups.last_step])
+            saved["peak"] = np.array([self._groups.peak])
         with self._round_start.statistics_restored():
             fields = self._runner.fields()
         return saved | saved_fields(fields, self._runner.first_state, self._method.layout.lo)
 
     def load(self, saved: dict[str, NDArray]) -> None:
         self._groups.pinned = None
-        self._groups.last_step = saved.pop("last step", np.zeros(1)).item()
+        self._groups.peak = saved.pop("peak", np.zeros(1)).item()
         problem = self._method.problem
         if "start" not in saved:
             # The saved state replaces the model, so any point of the right shape will do.
@@ -288,7 +288,7 @@ class _RoundStart(Feature):
     def begin_round(self, k: int) -> None:
         self._remember_state()
         if self._groups.pinned:
-            self._groups.last_step = self._groups.pinned[0].step
+            self._groups.peak = max(self._groups.peak, self._groups.pinned[0].step)
         self._groups.pinned = self.resumed_values
         self.resumed_values = None
 

@@ -31,6 +31,8 @@ def current_state(state: dict[str, Any], identity: dict[str, Any], groups: Group
             step = float(arrays.pop("step"))
             values = [group._replace(step=step) for group in groups.current]
             arrays["groups"] = torch.tensor(values, dtype=torch.float64)
+    if "last step" in arrays:  # In 0.17.0, corrections were multiples of this step size.
+        arrays["peak"] = arrays.pop("last step")
     if "now" in arrays:  # Gossip had no weights before 0.7.0, and did not follow slow links before 0.8.0.
         arrays.setdefault("pacing", torch.tensor([1.0, 1.0, 0.0]))
         arrays.setdefault("stretch", torch.tensor([float(arrays["now"]), 0.0], dtype=torch.float64))

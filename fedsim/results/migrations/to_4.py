@@ -6,6 +6,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.results.migrations import recipe_of_3
+
 if TYPE_CHECKING:
     from fedsim.results.migrations import Facts, Files
 
@@ -15,7 +17,7 @@ def run(facts: Facts, files: Files) -> Facts:
 
 
 def study(facts: Facts, runs: Callable[[], list[Facts]]) -> Facts:
-    return facts
+    return recipe_of_3.with_version_of_recipe(facts)
 
 
 def checkpoint(arrays: dict[str, Any]) -> dict[str, Any]:
