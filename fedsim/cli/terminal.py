@@ -230,4 +230,4 @@ def _on_two_lines(text: str) -> tuple[str, str]:
     place = max(text.find(" ["), text.find(" ("))
     if place < 0:
         return (text, "")
-    return (text[:place], text[place + 1 :])
+    return (type(text)(text[:place]), text[place + 1 :])

@@ -11,10 +11,8 @@ import textwrap
 import unicodedata
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from fedsim.results.comparison.section import Section
+from fedsim.results.comparison.section import Bold, Section
 
 SPECIAL = {
     "\\": r"\textbackslash{}",
@@ -149,6 +147,8 @@ def _value_cell(text: str) -> str:
     """Return a cell such as `2 [1, 3]` as LaTeX, with the quartiles in a tiny font."""
     median, has_quartiles, after_bracket = escaped(text).partition(" [")
     code = "--" if median == "-" else median
+    if isinstance(text, Bold):
+        code = rf"\textbf{{{code}}}"
     if has_quartiles:
         code += r" {\tiny [" + after_bracket + "}"
     # This writes 3.2e-08 as 3.2e-8.
@@ -245,7 +245,7 @@ def fit_to_page_column(section: Section) -> Section:
     if width_of(section) > PAGE_COLUMN_POINTS:
         section = with_dashes_for_words(section)
     if width_of(section) > PAGE_COLUMN_POINTS:
-        rows = [[name, *(cell.partition(" [")[0] for cell in cells)] for name, *cells in section.rows]
+        rows = [[name, *(type(cell)(cell.partition(" [")[0]) for cell in cells)] for name, *cells in section.rows]
         section = replace(section, rows=rows)
     return section
 

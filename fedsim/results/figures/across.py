@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.columns import column_of
+from fedsim.columns import is_share, label_of
 from fedsim.errors import InputError, did_you_mean
 from fedsim.results.comparison.across import changes_of_winner, numeric_series
 from fedsim.results.comparison.caveats import edge_notes, without_edge_mark
@@ -26,10 +26,12 @@ from fedsim.results.figures.figure import (
     Width,
     as_label,
     inches_of,
+    label_in_percent,
     legend_shape,
     panels,
     save,
 )
+from fedsim.results.summaries import summary_notes
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -51,6 +53,7 @@ def draw_across(
     width: Width | None,
     shows_notes: bool,
     linear_axes: str = "",
+    percent: bool = False,
 ) -> Drawing:
     """Write the figure, with a panel for each value of the study's other reported keys.
 
@@ -67,6 +70,8 @@ def draw_across(
         )
     series = series_by_key[key]
     question = question_of(result)
+    if percent and not is_share(question.column):
+        raise InputError(f"plot: percent: {question.column} is no accuracy or other share. Remove it")
     standings = judged_panels(result, question)
     spreads = {
         title: {without_edge_mark(name): each.spread for name, each in panel.variants.items()}
@@ -87,6 +92,7 @@ def draw_across(
     if has_misses:
         caption.append(f"marks in the grey band: {missed} on at least one seed")
     caption += [*question_notes(question, list(standings.values())), *edge_notes(result)]
+    caption += summary_notes(result.runs, [question.column])
 
     is_for_paper = width is not None
     n_columns = min(len(series), MOST_COLUMNS)
@@ -111,7 +117,9 @@ def draw_across(
 
         is_error = question.compares_costs or has_log_axis(observed(result.runs), question.metric)
         _scale_answers(axes[0, 0], answers, is_error and "y" not in linear_axes)
-        label = with_delta(column_of(question.column).label, question.column, result.runs)
+        if percent:
+            label_in_percent(axes[0, 0])
+        label = with_delta(label_of(question.column, percent), question.column, result.runs)
         if question.compares_costs:
             label += f" to {question.metric} {exact_text(question.target)}"
         elif question.budget is not None:

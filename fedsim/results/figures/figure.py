@@ -243,6 +243,14 @@ def _write_with_one_layout(figure: Figure, files: Sequence[Path]) -> None:
     figure.set_layout_engine("constrained")  # The layout adapts again, since a script may add to the figure.
 
 
+def label_in_percent(axis: Any) -> None:
+    """Label the shares on the vertical axis of a panel in percent."""
+    from matplotlib.ticker import NullFormatter
+
+    axis.yaxis.set_major_formatter(lambda share, _: f"{100 * share:.6g}")
+    axis.yaxis.set_minor_formatter(NullFormatter())
+
+
 def as_label(name: str) -> str:
     """Escape a name so that matplotlib shows it literally, on one line.
 
