@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Self
 
 import numpy as np
@@ -20,10 +20,12 @@ class Unloaded:
     Attributes:
         read: function of a list of record numbers in the source.
         places: the number in the source of each record, int64 `[N]`.
+        datasets: the objects that compute the records when they are read.
     """
 
     read: Callable[[list[int]], Any]
     places: NDArray[np.int64]
+    datasets: tuple[Any, ...] = field(default=(), kw_only=True)
 
     def __len__(self) -> int:
         return len(self.places)
@@ -79,12 +81,10 @@ class Originals(Unloaded):
     Attributes:
         label: the key or attribute that has the label of a record, or a function of the record.
         stacked: a faster way to the batch of `default_collate`, if the records are rows of arrays.
-        datasets: the objects that compute the records when they are read.
     """
 
     label: Label = None
     stacked: Callable[[NDArray[np.int64]], Any] | None = None
-    datasets: tuple[Any, ...] = ()
 
     @property
     def shape(self) -> tuple[int, ...]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence, Sized
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -136,7 +137,8 @@ def _of_dataset(dataset: Any, split_name: str, keys: Keys) -> Pairs:
         labels = as_labels([reader.record(place)[1] for place in range(count)])
     elif detector:
         notes += (f"{split_name} is large, so partitions use its stored labels, even if its transform changes some",)
-    return Pairs(_lazy_batches(read, count, first, why or TOO_LARGE), labels, notes)
+    batches = _lazy_batches(read, count, first, why or TOO_LARGE)
+    return Pairs(replace(batches, datasets=(*hugging_face.sources(dataset),)), labels, notes)
 
 
 class _RecordReader:

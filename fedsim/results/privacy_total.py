@@ -33,6 +33,7 @@ def privacy_total(root: Path, listed: Sequence[Path]) -> dict[str, Any] | None:
         "unprotected_variants": variants(folder for folder in started if not _has_ledger(folder)),
         "omitted_variants": variants(folder for folder in further if folder.name in total.get("left_out", ())),
         "steps": sorted({step for run in facts.values() for step in run.get("non_private", {}).get("steps", ())}),
+        "uncompared_ranks": any(run.get("uncompared_ranks") for run in facts.values()),
     }
     return total | {key: names for key, names in details.items() if names}
 

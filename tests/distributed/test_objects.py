@@ -8,17 +8,23 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from support.launching import cli, needs_mpi, run_helper
+from support.read_on_demand import CORRECT, OnDemand, X, Y, with_step
 from support.threads import in_ranks
 from torch.utils.data import Subset, TensorDataset
 
 import fedsim
+from fedsim.data.in_memory import as_data, as_records
 from fedsim.errors import RunError
 from fedsim.parallel.local import LocalTransport
+from fedsim.privacy.statement import UNCOMPARED_RANKS, statement
 from fedsim.runtime import build
 from fedsim.runtime.job_advancer import JobAdvancer
 from fedsim.runtime.play import play
+from fedsim.runtime.read_records import compare_read_records
 from fedsim.scenario.load import load_study
 from fedsim.study.rank_agreement import refuse_disagreement
+from fedsim.system.generators import generator_states
 
 SCENARIO = {
     "topology": {"kind": "complete", "n": 4},
@@ -97,8 +103,18 @@ def test_other_initial_models_get_a_warning(job, capsys, change):
     assert capsys.readouterr().err.count("different objects") == len(warnings)
 
 
-X, Y = np.random.default_rng(0).normal(size=(40, 3)).astype(np.float32), np.arange(40) % 2
+def of_library(order):
+    datasets = pytest.importorskip("datasets")
+    return datasets.Dataset.from_dict({"x": X, "y": Y}).select(order, keep_in_memory=True).with_format("torch")
+
+
 FORMS = {
+    "dataset": lambda order: with_step(OnDemand(order)),
+    "equal labels": lambda order: with_step(OnDemand(order, labels=0 * Y)),
+    "own generator": lambda order: with_step(OnDemand(order, np.random.default_rng())),
+    "test set": lambda order: with_step(OnDemand(range(40)), test=OnDemand(order[:20])),
+    "library": lambda order: with_step(of_library(order)),
+    "clients on demand": lambda order: with_step(clients=[*map(OnDemand, order.reshape(4, -1))]),
     "arrays": lambda order: {"kind": "logistic", "data": (X[order], Y[order])},
     "frame": lambda order: {"kind": "logistic", "data": (pd.DataFrame(X[order]).add_prefix("x"), Y[order])},
     "partition": lambda order: {"kind": "logistic", "data": (X, Y), "partition": order.reshape(4, -1).tolist()},
@@ -119,3 +135,40 @@ def test_ranks_that_split_different_copies_of_the_records_are_refused_before_any
         job(lambda rank: FORMS[form](np.random.default_rng(rank).permutation(40)))
     assert not (tmp_path / "run").exists()
     assert job(lambda rank: FORMS[form](np.random.default_rng(0).permutation(40))).status == "finished"
+
+
+@pytest.mark.slow
+@needs_mpi
+def test_a_protecting_job_states_that_it_could_not_compare_its_records(tmp_path):
+    """None of these correct programs is refused. The export and a study keep the assumption."""
+    run_helper("mpi", 2, "read_on_demand", tmp_path)
+    assumed = {name for name in CORRECT if UNCOMPARED_RANKS in statement(fedsim.load(tmp_path / name).facts)}
+    assert assumed == CORRECT.keys() - {"other folders"}
+    assert UNCOMPARED_RANKS in cli("export", "function", "model.pt", cwd=tmp_path).stdout
+    assert UNCOMPARED_RANKS in statement(fedsim.load(tmp_path / "study").facts)
+
+
+GLOBAL_GENERATOR = np.random.default_rng(0)
+
+
+class WithGlobalGenerator(OnDemand):
+    def __getitem__(self, position):
+        return super().__getitem__(position) | {"x": X[position] + np.float32(GLOBAL_GENERATOR.random())}
+
+
+@pytest.mark.parametrize("convert", [as_data, as_records])
+def test_the_comparison_leaves_all_generators_as_they_were(convert):
+    """So it changes no digest."""
+    dataset = WithGlobalGenerator(range(40), np.random.default_rng(1))
+    data = convert(dataset)
+
+    def states():
+        return dataset.rng.bit_generator.state, GLOBAL_GENERATOR.bit_generator.state, generator_states()
+
+    before = states()
+    assert compare_read_records(data, LocalTransport()) == "unknown"
+    assert states() == before
+
+
+def test_records_that_a_rank_cannot_read_are_not_compared():
+    assert compare_read_records(as_records(OnDemand(range(40), folder=None)), LocalTransport()) == "unknown"
