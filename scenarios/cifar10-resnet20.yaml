@@ -3,10 +3,9 @@ name: cifar10-resnet20
 claim: >-
   The fewer classes a node has, the worse is the mean model of decentralised SGD. CIFAR-10 on a ring of 16 nodes, with
   labels distributed by Dirichlet 10, 1 and 0.1 as in Lin, Karimireddy, Stich & Jaggi (ICML 2021, arXiv 2102.04761),
-  here with ResNet-20 and batch norm, whose running statistics stay on their nodes. For a GPU
-  (engine.device=cuda). It has not been run at full length yet. It needs the file cifar10.npz next to it, with the
-  arrays train_images [50000, 3, 32, 32] (bytes), train_labels, test_images and test_labels; the short form uses
-  synthetic images.
+  here with ResNet-20 and batch norm, whose running statistics stay on their nodes. For a GPU (engine.device=cuda). It
+  has not been run at full length yet. It needs torchvision's download of CIFAR-10 in problem.data.folder; the short
+  form uses synthetic images.
 topology: {kind: ring, n: 16}
 problem:
   kind: module
@@ -15,7 +14,7 @@ problem:
   augment: crop_and_flip
   local: [running_statistics]
   l2: 1.0e-4
-  data: {kind: npz, file: cifar10.npz, features: train_images, label: train_labels, test: [test_images, test_labels]}
+  data: {kind: cifar10, folder: data}
   partition: {kind: dirichlet, alpha: 1, min_size: 32}
 algorithm:
   kind: decentralized_sgd

@@ -5,15 +5,15 @@ claim: >-
   script: CIFAR-10, ten clients, all in every round, ten epochs in batches of 64, 50 rounds. Accuracies of Table III,
   as quoted by other papers: homo 70.4 %, noniid-labeldir with beta 0.5 68.2 %, noniid-#label1 10.0 %, noniid-#label2
   49.8 %, noniid-#label3 58.3 %, iid-diff-quantity with beta 0.5 72.0 %. For a GPU (engine.device=cuda). It has not
-  been run at full length yet. It needs the file cifar10.npz next to it, with the arrays train_images [50000, 3, 32,
-  32] (bytes), train_labels, test_images and test_labels; the short form uses synthetic images.
+  been run at full length yet. It needs torchvision's download of CIFAR-10 in problem.data.folder; the short form uses
+  synthetic images.
 topology: {kind: server, n: 10}
 problem:
   kind: module
   model: lenet5
   dtype: float32
   augment: crop_and_flip
-  data: {kind: npz, file: cifar10.npz, features: train_images, label: train_labels, test: [test_images, test_labels]}
+  data: {kind: cifar10, folder: data}
 algorithm:
   kind: fedavg
   epochs: 10

@@ -5,16 +5,15 @@ claim: >-
   configs/baseline.yaml): 1,000 clients with 50 images each, 50 of them in each round, one epoch in batches of 10, two
   convolutions with dropout. 1,500 rounds with images distributed at random, and 3,000 rounds with the classes of
   every client drawn from Dir(0.1). Their paper reports 7 to 72 times the speed of other simulators. `python -m
-  benchmarks.federated cifar10` compares its time with that of fedsim. For a GPU (engine.device=cuda). It has
-  not been run at full length yet. It needs the file cifar10.npz next to it, with the arrays train_images [50000, 3,
-  32, 32] (bytes), train_labels, test_images and test_labels; the short form uses synthetic images.
+  benchmarks.federated cifar10` compares its time with that of fedsim. For a GPU (engine.device=cuda). It has not been
+  run at full length yet. It needs torchvision's download of CIFAR-10 in problem.data.folder; the short form uses
+  synthetic images.
 topology: {kind: server, n: 1000}
 problem:
   kind: module
   model: simple_cnn
   dtype: float32
-  data:
-    {kind: npz, file: cifar10.npz, features: train_images, label: train_labels, test: [test_images, test_labels], normalise: channels}
+  data: {kind: cifar10, folder: data, normalise: channels}
   weights: uniform
 algorithm:
   kind: fedavg

@@ -13,7 +13,7 @@ from rich.text import Text
 
 from fedsim.errors import printable
 from fedsim.parallel.detect import launcher_sizes
-from fedsim.results.comparison.section import Section, split_columns
+from fedsim.results.comparison.section import Bold, Section, split_columns
 from fedsim.system.wrapping import wrapped
 
 if TYPE_CHECKING:
@@ -57,7 +57,9 @@ def _width_of_numbers(head: str, cells: Sequence[Text]) -> int:
 def _styled_cell(cell: Cell) -> Text:
     """Return a cell for rich. The second text of a pair is dimmed, and has its own line."""
     first, second = (cell, "") if isinstance(cell, str) else cell
-    return Text.assemble(printable(first), (f"\n{second}" if second else "", "dim"))
+    return Text.assemble(
+        (printable(first), "bold" if isinstance(first, Bold) else ""), (f"\n{second}" if second else "", "dim")
+    )
 
 
 def _console() -> Console:

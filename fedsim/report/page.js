@@ -257,9 +257,11 @@ async function saveFigure(id) {
     const text = new Bokeh.PlainText({ text: view().title });
     figure.add_layout(new Bokeh.Title({ text, text_font: FONT, text_font_size: `${14 * zoom}px` }), "above");
   }
-  for (const text of [...notes, ...dagger]) {
+  // A title of Bokeh does not wrap.
+  for (const text of [...notes, ...dagger].flatMap((note) => note.match(/\S.{0,109}(?=\s|$)|\S+/gu))) {
     const type = { text_font: FONT, text_font_size: `${11 * zoom}px`, text_font_style: "normal" };
-    figure.add_layout(new Bokeh.Title({ text, ...type, text_color: "#5a6678" }), "below");
+    const plain = new Bokeh.PlainText({ text });
+    figure.add_layout(new Bokeh.Title({ text: plain, ...type, text_color: "#5a6678" }), "below");
   }
   const stage = make("div", { style: "position: fixed; left: 100vw; top: 0" });
   document.body.append(stage);
@@ -293,9 +295,10 @@ function drawCurves() {
       y: listed(y),
     })),
   );
+  const { hasStart, higher, notes } = data.columns[metric];
   // An empty chart keeps the axes of all variants.
   const all = lines.length || broken.length ? [...lines, ...broken] : drawn.map(lineOf);
-  const costs = all.flatMap((line) => line.x.slice(scale.includes("x") ? 1 : 0));
+  const costs = all.flatMap((line) => line.x.slice(scale.includes("x") && hasStart ? 1 : 0));
   const x = axisOf(label(cost), costs, scale.includes("x"));
   // A variant without this cost, such as local training against bytes, is a level line at its final value.
   for (const line of lines.filter((line) => line.x.at(-1) === 0)) {
@@ -303,7 +306,7 @@ function drawCurves() {
     line.x = x.range;
   }
   // The score of an untrained model is far below all others, and would hide their differences.
-  const start = (line) => (data.columns[metric].higher && line.y.length > 5 && line.y[0] < line.y[1] ? 1 : 0);
+  const start = (line) => (hasStart && higher && line.y.length > 5 && line.y[0] < line.y[1] ? 1 : 0);
   const values = all.flatMap((line) => [line.y, line.low ?? [], line.high ?? []].flatMap((y) => y.slice(start(line))));
   const y = axisOf(label(metric), values, scale.includes("y"), data.columns[metric].limits);
   const bands = lines.map((line) => {
@@ -312,7 +315,9 @@ function drawCurves() {
     return {
       ...line,
       x: [...shown(line.x), ...shown(line.x).reverse()],
-      y: [...shown(line.low), ...shown(line.high).reverse()].map((value) => Math.max(value, y.range[0])),
+      y: [...shown(line.low), ...shown(line.high).reverse()].map((value) =>
+        y.type === "log" && value <= 0 ? y.range[0] : value,
+      ),
     };
   });
   const point = (line, k, size) => {
@@ -325,14 +330,17 @@ function drawCurves() {
     if (line.standsOut) return k % Math.ceil(line.x.length / STARS) ? 0.5 : 16;
     return line.x.length < 25 ? 6 : 0.5;
   };
-  const points = lines.flatMap((line) => line.x.map((_, k) => point(line, k, sizeOf(line, k))));
+  const points = [
+    ...lines.flatMap((line) => line.x.map((_, k) => point(line, k, sizeOf(line, k)))),
+    ...broken.flatMap((line) => line.x.map((_, k) => point(line, k, 0.5))),
+  ];
   const crosses = broken.flatMap((line) => {
     const last = line.y.findLastIndex((value) => value <= y.range[1]);
     return last < 0 || !line.hasDiverged ? [] : [{ ...point(line, last, 13), marker: "x" }];
   });
   const level = [];
   if (metric === data.metrics[0] && view().level !== null) {
-    level.push({ x: x.range, y: [view().level, view().level], text: "target" });
+    level.push({ x: x.range, y: [view().level, view().level], text: data.levelName });
   }
   if (data.budget?.cost === cost) {
     level.push({ x: [data.budget.amount, data.budget.amount], y: y.range, text: "budget" });
@@ -354,7 +362,15 @@ function drawCurves() {
     ["scatter", points, POINTS],
   ];
   const keys = new Map([...lines.reverse(), ...broken].map((line) => [line.name, line]));
-  plot("curves", x, y, layers, [...keys.values()]);
+  $("curve-note").textContent = notes.join(" ");
+  plot("curves", x, y, layers, [...keys.values()], [sentenceOnSeeds(ticked()), ...notes]);
+}
+
+function sentenceOnSeeds(variants) {
+  const [least, most] = extent(variants.map((variant) => variant.seeds).filter(Boolean));
+  if (!(most > 1)) return "Each line is one seed.";
+  const count = least === most ? most : `${least} to ${most}`;
+  return `Lines are medians of ${count} seeds, and bands lie between ${most > 2 ? "their quartiles" : "the two"}.`;
 }
 
 // Returns the nodes of a text in which no line breaks inside a word, as at the sign in 1e-6.
@@ -571,7 +587,8 @@ function extremesText(graph, { bytes, errors }) {
   const busiest = edges.map((e) => `${edgeName(graph, e)} (${number(bytes[e])} bytes)`);
   const worst = nodes.slice(0, NAMED).map((node) => `${nodeName(graph, node)} (${errorText(10 ** errors[node])})`);
   const list = (items) => items.map((item) => item.replaceAll(" ", "\u00a0")).join(", ");
-  const traffic = least === most ? `Each edge has ${number(most)} bytes.` : `Busiest edges: ${list(busiest)}.`;
+  let traffic = least === most ? `Each edge has ${number(most)} bytes.` : `Busiest edges: ${list(busiest)}.`;
+  if (graph.bypassesEdges) traffic = "This method sends its bytes without using the edges, as in a sum over all nodes.";
   const [highest, lowest] = [nodes[0], nodes.at(-1)].map((node) => errorText(10 ** errors[node]));
   const ofNodes = highest === lowest ? `Each node has the error ${highest}.` : `Worst nodes: ${list(worst)}.`;
   return `${bytes.length ? traffic : ""}\n${ofNodes}`.trim();

@@ -103,7 +103,7 @@ def page_of(data: dict[str, Any], live: str = "") -> str:
 def no_data(folder: Path) -> dict[str, Any]:
     """Return the data of a page which says that the folder has no results yet."""
     headline = _Headline("", f"There are no results in {folder} yet.")
-    top = _macros().top(name=folder.name, status="waiting", fine=False, headlines=[headline], claim="", standing="")
+    top = _macros().top(name=folder.name, status="waiting", look="open", headlines=[headline], claim="", standing="")
     # The script expects all of these keys.
     numbers = {"metrics": [], "costs": [], "columns": {}, "views": [], "tuning": None, "pool": []}
     return {**numbers, "name": folder.name, "hasEnded": False, "html": {"top": str(top)}}
@@ -138,8 +138,8 @@ def live_data(study_answer: Answer, details: str) -> dict[str, Any]:
     status_sentence = _status_sentence(result)
     top = macros.top(
         name=name,
-        status=state_of(all_runs[0]) if len(all_runs) == 1 else f"{len(all_runs)} runs: {outcome_summary(all_runs)}",
-        fine=all_finished(result.runs) and STOPPED_EARLY not in map(state_of, result.runs),  # or else it stands out
+        status=_status_of(all_runs),
+        look=_look_of_status(result.runs),
         headlines=_headlines(study_answer, has_ended, status_sentence),
         claim=claim_of(result),
         standing="" if has_ended else status_sentence,
@@ -167,6 +167,20 @@ def live_data(study_answer: Answer, details: str) -> dict[str, Any]:
         "rest": details,
     }
     return {**numbers, "name": name, "hasEnded": has_ended, "html": {key: str(text) for key, text in sections.items()}}
+
+
+def _status_of(runs: list[Result]) -> str:
+    if len(runs) != 1:
+        return f"{len(runs)} runs: {outcome_summary(runs)}"
+    is_at_horizon = state_of(runs[0]) == "finished" and runs[0].ending.cause == "horizon"
+    return "finished at its horizon" if is_at_horizon else state_of(runs[0])
+
+
+def _look_of_status(runs: list[Result]) -> str:
+    """Return the status's class of style. Green is only for runs that have converged, or reached their goal."""
+    if not all_finished(runs) or STOPPED_EARLY in map(state_of, runs):
+        return "open"
+    return "" if all(run.ending.cause in ("converged", "goal") for run in runs) else "plain"
 
 
 def _name_of(result: Result | StudyResult) -> str:
@@ -205,7 +219,7 @@ def contents(study_answer: Answer, with_figures: bool = True) -> dict[str, Any]:
         "axes": sweeps.axes(swept) if swept else None,  # the swept values
         "left_out": sweeps.left_out(result),  # the methods that do not apply
         "unfinished_cells": tuning and runs.not_finished(tuning.runs, "Tuning runs that did not finish"),
-        "settings": runs.settings({name: run.settings for name, run in first_runs.items()}),
+        "settings": runs.settings({name: runs.written_settings(run) for name, run in first_runs.items()}),
         "graphs": graphs,
         "graph_notes": graph_notes,
         "partitions": pictures.partitions(first_runs),

@@ -13,6 +13,7 @@ from fedsim.results.comparison.grouping import dotted_items
 from fedsim.results.ending import OUTCOMES
 from fedsim.results.labels import published_name
 from fedsim.results.result_line import state_of, whitening_text
+from fedsim.scenario.written_lengths import as_written
 
 if TYPE_CHECKING:
     from fedsim.results.facts import ProblemFacts
@@ -196,6 +197,14 @@ def _constants_table(columns: list[tuple[str, list[dict[str, Any]]]]) -> Table:
         rows.append([name, *values, formula])
     caption = "Constants of the problems and algorithms"
     return Table(caption, ["constant", *titles, "formula"], rows, text_columns=("formula",))
+
+
+def written_settings(run: Result) -> dict[str, Any]:
+    """Return a run's settings with its lengths in epochs, which its scenario stores as rounds."""
+    sections = run.settings
+    for length in run.facts.get("lengths", ()):
+        sections = as_written(sections, *length)
+    return sections
 
 
 def settings(sections: dict[str, dict[str, Any]]) -> list[Table]:

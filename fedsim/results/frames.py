@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 # Largest number of nodes for which a layout is optimised. That of larger graphs is a projection, which is faster.
 MAX_OPTIMISED_NODES = 150
+LOG_ROUNDING_ERROR = -10  # bounds the logarithm of the squared distance of equal float32 models to their mean
 N_PIVOTS = 30  # nodes from which the distances of this projection are measured
 
 
@@ -68,17 +69,20 @@ class Frames:
             return self.places.astype(float)
         return layout_of(self.log_error.shape[1], self.edges)
 
-    def span(self) -> tuple[float, float]:
-        """Return the lowest and the highest logarithm for a colour scale.
+    def span(self) -> tuple[float, float] | None:
+        """Return the lowest and the highest logarithm for a colour scale, or None if the nodes never differ.
 
         It leaves out Byzantine nodes, rounding errors, and the huge values of a run that diverges.
         """
         log_errors = np.delete(self.log_error, self.byzantine, axis=1).astype(float)  # `[frames, honest nodes]`
-        finite = log_errors[np.isfinite(log_errors)]
-        if not len(finite):
-            return 0.0, 1.0
-        first_usable_frame = next(frame for frame in log_errors if np.isfinite(frame).any())
-        largest_at_start = first_usable_frame[np.isfinite(first_usable_frame)].max()
+        largest = np.where(np.isfinite(log_errors), log_errors, -np.inf).max(axis=1, initial=-np.inf)
+        # Nodes that start from one model only differ by the rounding errors of their mean.
+        is_usable = largest > (LOG_ROUNDING_ERROR if self.metric == "consensus" else -np.inf)
+        if not is_usable.any():
+            return None
+        first = is_usable.argmax()
+        largest_at_start = largest[first]
+        finite = log_errors[first:][np.isfinite(log_errors[first:])]
         lowest_without_outliers = float(np.quantile(finite, 0.005))
         max_decades_below_start = 24
         max_decades_above_start = 6

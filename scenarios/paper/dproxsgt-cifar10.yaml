@@ -5,9 +5,8 @@ claim: >-
   classes each, in the size of Yan et al. (ICML 2023): batches of 64, step size 0.02, clipping at 10, 500 epochs,
   first with l1 5e-5, then without l1 and with the largest 40 % of each tensor. Final test accuracies, read off their
   figures: all-reduce 80.5, DProxSGT 81.8, DEEPSTORM 73.9, large batches 57.7 %; compressed: CDProxSGT 86.2, CHOCO-SGD
-  28.7 %. For a GPU (engine.device=cuda). It has not been run at full length yet. It needs the file cifar10.npz next
-  to it, with the arrays train_images [50000, 3, 32, 32] (bytes), train_labels, test_images and test_labels; the short
-  form uses synthetic images.
+  28.7 %. For a GPU (engine.device=cuda). It has not been run at full length yet. It needs torchvision's download of
+  CIFAR-10 in problem.data.folder; the short form uses synthetic images.
 topology: {kind: ring, n: 5}
 problem:
   kind: module
@@ -15,7 +14,7 @@ problem:
   arguments: {widths: [16, 32, 64], depth: 3}
   dtype: float32
   augment: crop_and_flip
-  data: {kind: npz, file: cifar10.npz, features: train_images, label: train_labels, test: [test_images, test_labels]}
+  data: {kind: cifar10, folder: data}
   partition: {kind: sorted}
   composite: {kind: l1, weight: 5.0e-5}
 start: {kind: problem}

@@ -41,6 +41,7 @@ def test_every_source_has_a_case() -> None:
     """Files and downloads have their tests in other files."""
     elsewhere = {
         "data/test_data_catalogue.py": "adult california_housing bike mnist fashion_mnist king_james presidents",
+        "data/test_cifar.py": "cifar10 cifar100",
         "data/test_hugging_face.py": "huggingface",
         "data/test_missing.py": "csv parquet npz",
         "data/test_data.py": "text libsvm",

@@ -238,7 +238,7 @@ def _colour_scale(all_frames: Sequence[Frames]) -> Any:
     """Return a logarithmic scale that covers the errors of all variants."""
     from matplotlib.colors import LogNorm
 
-    exponents = np.array([frames.span() for frames in all_frames])  # `[variants, 2]`: the lowest and the highest
+    exponents = np.array([*filter(None, (frames.span() for frames in all_frames))] or [(0.0, 1.0)])  # `[variants, 2]`
     min_decades = 0.1  # The scale needs two different ends, even if all errors are equal.
     lowest = exponents.min()
     highest = max(exponents.max(), lowest + min_decades)
