@@ -19,7 +19,7 @@ import torch
 from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import free_cores
 from fedsim.system.memory import memory
-from fedsim.system.shared_state import Variable
+from fedsim.system.shared_state import ReachedState
 
 RECENT_OBJECTS = 8  # The objects that were used last stay, whatever their size.
 MOST_BYTES = 512 << 20  # Older ones stay while all objects together have at most this size.
@@ -109,7 +109,9 @@ class _Scale(pickle.Pickler):
             for cell in obj.__closure__ or ():
                 with suppress(ValueError):  # The variable has no value.
                     content.append(cell.cell_contents)
-        elif not isinstance(obj, type | ModuleType | Variable) or obj is list:
+        elif isinstance(obj, ReachedState):
+            content = obj.copied_arrays
+        elif not isinstance(obj, type | ModuleType) or obj is list:
             return NotImplemented
         # Pickle expects (constructor, arguments, state), and only a state may refer back to the object.
         return list, (), content

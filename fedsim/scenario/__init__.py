@@ -25,7 +25,7 @@ A path starts in this package, or else in `fedsim`:
   problem; the spaces: `algorithms/spaces.py`.
 - Where is custom code listed, in whichever form it comes? See `custom_code.py`, which also matches the stored names of
   objects; the class of a method: `algorithm_class` in `learning_rate.py`.
-- How is custom code hashed? What a function reads: `components/reads.py`; the one walker: `fingerprint.py`; the parts
+- How is custom code hashed? What a function reads: `system/reads.py`; the one walker: `fingerprint.py`; the parts
   of an object: `provided_objects.py`.
 - Where is custom code checked? Classes and formulas: `invariants/`; a method in its run: `engine/rounds/rules.py`;
   losses: `problems/analytic/compiled_loss.py`.

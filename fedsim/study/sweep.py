@@ -16,7 +16,7 @@ from fedsim.parallel.collectives import connected, watched_command
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.results.comparison.curves import outcome_summary
 from fedsim.results.folder import RUN
-from fedsim.results.inputs import Accepted
+from fedsim.results.inputs import Accepted, with_environment
 from fedsim.results.ownership import guarded, is_own, named_by_user, refuse_unsafe_folder
 from fedsim.results.result import STUDY, StudyResult, load, pinned
 from fedsim.results.saved_scenarios import load_again, load_scenario
@@ -182,7 +182,7 @@ def continue_sweep(source: Mapping[str, Any], root: Path, progress: Progress | N
     """Continue an interrupted sweep from the `source` in its `study.json`."""
     study = load_again(source)
     refuse_disagreement((*study.tuning, *study.runs), connected())
-    return run_sweep(study, root, progress=progress, accepted=accepted)
+    return run_sweep(study, root, progress=progress, accepted=with_environment(accepted))
 
 
 def _refuse_unusable(root: Path) -> None:

@@ -89,6 +89,7 @@ def _leaves(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
             step = name.replace(".", ",") if key == "variants" else name
             yield from _leaves(inner, f"{key}.{step}".lstrip("."))
     elif isinstance(value, Provided):
-        yield key, [part.hash for part in (*value.contents.values(), *value.bulk.values())]
+        hashes = [part.hash for part in (*value.contents.values(), *value.bulk.values())]
+        yield key, [*hashes, value.weights] if value.weights else hashes
     else:
         yield key, value

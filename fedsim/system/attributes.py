@@ -59,7 +59,8 @@ class Attributes:
             for path, tensor in chain(model.named_parameters("model"), model.named_buffers("model")):
                 self._register_if_new(tensor, path)
             self._compared_by_value["model.requires_grad"] = _Fields([(p, "requires_grad") for p in model.parameters()])
-        for name, root in roots.items():
+        self._waiting = list(roots.items())  # A subclass adds further roots during the search.
+        for name, root in self._waiting:
             self._watch(root, name)
 
         self._watched_by_path = self._attribute_dicts | self._containers | self._compared_by_value
@@ -80,6 +81,11 @@ class Attributes:
         return paths + [
             path for path, items in collections_by_path if not _matches_snapshot(items, self._initial_snapshots[path])
         ]
+
+    @property
+    def copied_arrays(self) -> list[Any]:
+        """The snapshots of arrays and tensors."""
+        return [each for each in self._initial_snapshots.values() if isinstance(each, torch.Tensor | np.ndarray)]
 
     def take(self) -> State:
         """Undo all changes since the start, and return them in a form that `put` can apply again.

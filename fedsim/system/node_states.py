@@ -103,11 +103,6 @@ class NodeStates:
             if not is_hook and not isinstance(value, str):
                 self._changed_names[name_of(key)] = None  # The dictionary serves as an ordered set.
 
-    @property
-    def changed_names(self) -> list[str]:
-        """The attributes in the state of some node."""
-        return [name_of(key) for key in self.of(None)]
-
     def accept(self) -> None:
         """Make the current states those to which `undo` returns."""
         self._states_for_undo = {}

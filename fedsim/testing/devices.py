@@ -24,7 +24,7 @@ from fedsim.runtime.user_hooks import Progress
 from fedsim.study.run import resume, run
 from fedsim.testing.device_cases import CASES, NODES, WITH_DROPOUT, Case
 from fedsim.testing.guard_cases import GUARD_CASES, GuardCase, guard_differences
-from fedsim.testing.lane_cases import LANE_CASES, SETTINGS, LaneCase
+from fedsim.testing.lane_cases import LANE_CASES, SETTINGS, LaneCase, change_settings
 
 type AnyCase = Case | LaneCase | GuardCase
 
@@ -110,10 +110,6 @@ def differences(case: Case, folder: Path, only_counts: bool = False, relative: f
 def lane_differences(case: LaneCase, folder: Path, lanes: Sequence[int] = (MOST_LANES,)) -> str:
     """Run a network on the GPU without lanes and with these numbers of them, and describe what is not as expected."""
     job = connected()
-
-    def change_settings(_name: str, now: float, _horizon: float, _row: Mapping[str, Any]) -> None:
-        SETTINGS["scale"] = 1.0 if now < 6 else 0.5
-
     sections = {
         "topology": {"kind": "ring", "n": max(3, job.size)},
         "problem": case.problem,

@@ -18,7 +18,8 @@ from torch import nn
 from fedsim.problems.network import Network
 from fedsim.testing.device_cases import UNEQUAL, with_unused
 
-SETTINGS = {"scale": 1.0}  # The comparison changes it in the middle of each run.
+SETTINGS = {"scale": 1.0}
+_teachers: list[nn.Module] = []  # that of the latest problem
 N_RECORDS = 80
 
 
@@ -27,6 +28,13 @@ class LaneCase(NamedTuple):
 
     problem: Callable[[], Network]
     way: str = "side by side"
+
+
+def change_settings(_name: str, now: float, *_: Any) -> None:
+    """Be the hook of all cases, which changes a setting and replaces the weights of a teacher."""
+    SETTINGS["scale"] = 1.0 if now < 6 else 0.5
+    for weights in _teachers[0].parameters() if _teachers and now == 5 else ():
+        weights.data = -weights.data
 
 
 class Normed(nn.Module):
@@ -94,6 +102,50 @@ def smoothed(model: nn.Module, batch: Any, settings: dict[str, float] | None = N
     return scale * nn.functional.cross_entropy(model(batch[0]), batch[1], label_smoothing=0.1)
 
 
+def distillation() -> Network:
+    """Return a problem whose step reads a frozen teacher."""
+    torch.manual_seed(1)
+    _teachers[:] = [teacher := nn.Linear(192, 4).requires_grad_(False)]
+
+    def step(model: nn.Module, batch: Any) -> torch.Tensor:
+        return nn.functional.mse_loss(model(batch[0]), teacher.to(batch[0].device)(batch[0].flatten(1)))
+
+    return of_images(step=step)()
+
+
+def packed() -> Network:
+    """Return a problem whose batches keep the lengths of their sequences on the CPU."""
+
+    def collate(records: list[Any]) -> Any:
+        sequences, labels = zip(*sorted(records, key=lambda record: -len(record[0])), strict=True)
+        return nn.utils.rnn.pack_sequence([*sequences]), torch.stack(labels)
+
+    def step(model: nn.Module, batch: Any) -> torch.Tensor:
+        return nn.functional.mse_loss(model(nn.utils.rnn.pad_packed_sequence(batch[0])[0].sum(0)), batch[1])
+
+    torch.manual_seed(0)
+    records = [(torch.randn({0: 1, 1: 3}.get(k % 10, 2), 3), torch.randn(1)) for k in range(N_RECORDS)]
+    return Network(nn.Linear(3, 1), records, step=step, collate=collate)
+
+
+def classifier() -> Network:
+    """Return a problem with an attention mask, in a mapping of transformers. The first step changes the config."""
+    from transformers import BatchEncoding, DistilBertConfig, DistilBertForSequenceClassification
+
+    torch.manual_seed(0)
+    sizes: dict[str, Any] = {"vocab_size": 64, "dim": 16, "hidden_dim": 16, "n_layers": 1, "n_heads": 2}
+    texts = [
+        {"input_ids": tokens, "attention_mask": (torch.arange(8) < 4 + tokens[1] % 4).long(), "labels": tokens[0] % 2}
+        for tokens in torch.randint(64, (N_RECORDS, 8))
+    ]
+    return Network(
+        DistilBertForSequenceClassification(DistilBertConfig(**sizes)),
+        texts,
+        step=lambda model, batch: model(**batch).loss,
+        collate=lambda records: BatchEncoding(torch.utils.data.default_collate(records)),
+    )
+
+
 def language() -> Network:
     """Return a problem with a model of transformers, which reads a value from the GPU unless it is being recorded."""
     from transformers import GPT2Config, GPT2LMHeadModel
@@ -115,7 +167,13 @@ LANE_CASES = {
     "lanes-dataset": LaneCase(of_images(records=Flipped)),
     "lanes-step": LaneCase(of_images(step=smoothed)),
     "lanes-lstm": LaneCase(of_images(lambda: Recurrent(0.0))),
-    **({"lanes-transformers": LaneCase(language)} if find_spec("transformers") else {}),
+    "lanes-teacher": LaneCase(distillation),
+    "lanes-packed": LaneCase(packed),
+    **(
+        {"lanes-transformers": LaneCase(language), "lanes-mask": LaneCase(classifier)}
+        if find_spec("transformers")
+        else {}
+    ),
     "loop-lstm-dropout": LaneCase(of_images(lambda: Recurrent(0.2)), "a recurrent layer has dropout"),
     "loop-counter": LaneCase(changed_by(counting), "changes model.calls"),
     "loop-setting": LaneCase(of_images(step=partial(smoothed, settings=SETTINGS)), "settings, which has changed"),

@@ -7,7 +7,9 @@ of a tiny gradient. The answer depends on the module, and never on the machine o
 
 from __future__ import annotations
 
-from typing import Any
+import sys
+from contextlib import ExitStack
+from typing import Any, Self
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -37,7 +39,18 @@ class Operations(TorchDispatchMode):
         super().__init__()
         self.names: set[str] = set()
         self.elements = 0
+        self._on_exit = ExitStack()
         self.epsilon = 0.0  # the largest relative rounding error among the types of the results
+
+    def __enter__(self) -> Self:
+        # A compiled module would otherwise compile this class, too. Without the compiler, there is no such module.
+        if "torch._dynamo" in sys.modules:
+            self._on_exit.enter_context(torch.compiler.set_stance("force_eager"))
+        return super().__enter__()
+
+    def __exit__(self, *details: Any) -> None:
+        with self._on_exit:
+            super().__exit__(*details)
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:

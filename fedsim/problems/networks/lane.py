@@ -6,13 +6,14 @@ the order of captures, streams and events if you can try it on a GPU. The imitat
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Hashable, Iterator, MutableMapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from copy import copy
 from functools import partial
 from typing import Any, NamedTuple
 
 import torch
-from torch.utils._pytree import TreeSpec, tree_unflatten
+from torch.utils._pytree import tree_flatten, tree_map
 
 from fedsim.problems.networks.augment import Augment
 from fedsim.problems.networks.loop import Loop
@@ -27,10 +28,10 @@ class NotReplayable(Exception):
 
 
 class Batch(NamedTuple):
-    """The record numbers and the weights of a step. If a Dataset has given its inputs and labels, they follow."""
+    """The record numbers and the weights of a step. If a Dataset was `read`, its tensors on the GPU follow."""
 
-    leaves: list[Any]
-    structure: TreeSpec | None = None
+    tensors: list[torch.Tensor]
+    read: Any = None  # the inputs and the labels, whose other parts a recording fixes
 
     def terms(
         self, loop: Loop, record_numbers: torch.Tensor, weights: torch.Tensor, augment: Augment | None
@@ -39,13 +40,42 @@ class Batch(NamedTuple):
         if not loop.plain_loop_reason:
             yield from loop.terms(record_numbers, weights, augment)
             return
-        read = tree_unflatten(self.leaves[2:], self.structure) if self.structure else None
+        tensors = iter(self.tensors[2:])
+        read = _mapped(lambda leaf: next(tensors) if is_on_gpu(leaf) else leaf, self.read)
         inputs, labels = read or loop.feed(record_numbers)
         yield weights.sum() * loop.step(inputs if augment is None else augment(inputs), labels).loss
 
-    @property
-    def tensors(self) -> list[torch.Tensor]:
-        return [leaf for leaf in self.leaves if isinstance(leaf, torch.Tensor)]
+    def cloned(self) -> Batch:
+        return Batch([tensor.clone() for tensor in self.tensors], self.read)
+
+
+def is_on_gpu(value: Any) -> bool:
+    return isinstance(value, torch.Tensor) and not value.is_cpu
+
+
+def pieces_of(value: Any) -> Iterator[Any]:
+    """Yield the structure and the leaves of a batch. Unlike torch, this also opens the mappings of libraries."""
+    leaves, structure = tree_flatten(value)
+    yield structure
+    for leaf in leaves:
+        yield from (type(leaf), *pieces_of(dict(leaf))) if isinstance(leaf, MutableMapping) else [leaf]
+
+
+def _mapped(function: Callable[[Any], Any], value: Any) -> Any:
+    def of_leaf(leaf: Any) -> Any:
+        if not isinstance(leaf, MutableMapping):
+            return function(leaf)
+        mapping = copy(leaf)
+        mapping.update(_mapped(function, dict(leaf)))
+        return mapping
+
+    return tree_map(of_leaf, value)
+
+
+def agree(plain: Sequence[torch.Tensor], other: Sequence[torch.Tensor], network: Loop) -> bool:
+    """Return whether two steps have the same gradient and the same new buffers, up to rounding."""
+    tolerance = min(network.effects.epsilon**0.5, LARGEST_DIFFERENCE)
+    return all((b - a).norm() <= tolerance * a.norm() for a, b in zip(plain[:2], other, strict=False))
 
 
 class Recording(NamedTuple):
@@ -85,7 +115,7 @@ class Lane:
 
         Call it on the lane's stream. It leaves the global generators unchanged.
         """
-        static = batch._replace(leaves=[leaf.clone() if torch.is_tensor(leaf) else leaf for leaf in batch.leaves])
+        static = batch.cloned()
         self._point.copy_(x)
         self._buffers.copy_(buffers)
         from_start = repeater()
@@ -108,10 +138,8 @@ class Lane:
         recording = Recording(self, graph, [self._point, self._buffers, *static.tensors], outputs, without_gradient)
 
         recording.replay([x, buffers, *batch.tensors])
-        tolerance = min(self._network.effects.epsilon**0.5, LARGEST_DIFFERENCE)
-        for plain, replayed in zip(expected[:2], outputs, strict=False):
-            if not (replayed - plain).norm() <= tolerance * plain.norm():
-                raise NotReplayable("its replay differs from its plain step", "Let it use only its batch and weights")
+        if not agree(expected, outputs, self._network):
+            raise NotReplayable("its replay differs from its plain step", "Let it use only its batch and weights")
         self.recordings[shape] = recording
 
     def close(self) -> None:
@@ -123,7 +151,7 @@ class Lane:
 
     def _step(self, batch: Batch) -> tuple[list[torch.Tensor], list[int]]:
         network = self._network
-        record_numbers, weights, *_ = batch.leaves
+        record_numbers, weights, *_ = batch.tensors
         network.layout.load(self._point, self._buffers)
         terms = partial(batch.terms, network)
         without_gradient = network.write_gradient(record_numbers, weights, self._gradient, network.augment, terms)
@@ -138,8 +166,13 @@ class Lane:
             self.default_generator.graphsafe_set_state(self.generator)
             # Other threads, such as the watchdog of NCCL, may use the GPU meanwhile.
             graph.capture_begin(self._memory, capture_error_mode="thread_local")
-            on_exit.callback(graph.capture_end)
-            yield
+            try:
+                yield
+            except BaseException:
+                with suppress(RuntimeError):  # CUDA only repeats that there was "a previous error".
+                    graph.capture_end()
+                raise
+            graph.capture_end()
 
 
 def _host_generator_states() -> Any:
