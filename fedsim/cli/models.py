@@ -30,7 +30,7 @@ TORCH_SUFFIXES = ("", ".pt", ".pth", ".bin", ".ckpt", ".torch", ".tar")
 
 
 def predict(
-    folder: Run,
+    folder: Annotated[Path, typer.Argument(help="The folder of a finished run, or the model of `fedsim export`.")],
     rows: Annotated[Path, typer.Argument(help="The new rows, with the raw columns of the training data.")],
     file: Annotated[Path, typer.Argument(help="The CSV file to write, with one line for each row.")],
     node: Node = None,
@@ -39,15 +39,15 @@ def predict(
 ) -> None:
     """Predict a class, or a number in the units of the target, for each raw row. This needs no training data."""
     from fedsim.results.ownership import refuse_as_output
-    from fedsim.results.predictions import Predictor
+    from fedsim.results.predictions import Predictor, is_export
     from fedsim.results.result import load_run
 
     if file.suffix.lower() != ".csv":
         raise InputError(f"{file}: fedsim writes the predictions as CSV. Give a name that ends in .csv")
-    run = load_run(folder)
-    refuse_as_output(file, [run], [rows])
+    run = None if is_export(folder) else load_run(folder)
+    refuse_as_output(file, [run] if run else [], [rows, folder])
     with _warnings_as_notes():
-        n_rows = Predictor(run, _which_model(node, best))._write(rows, file, with_probabilities=proba)
+        n_rows = Predictor(run or folder, _which_model(node, best))._write(rows, file, with_probabilities=proba)
     print(f"{n_rows:,} predictions: {file}")
 
 
@@ -60,11 +60,13 @@ def export(
     """Write the state_dict of a trained network to a file. For other problems, write the vector x.
 
     If the classes have names, FILE.classes.json lists them in the order of the outputs. For tables and arrays,
-    FILE.preparation.json has the columns, the categories and the scaling. For a private run, FILE.privacy.json has the
-    guarantee, that of its study, the covered accuracy, the settings and the costs.
+    FILE.preparation.json has the columns, the categories and the scaling, with which others can `predict`. For a
+    private run, FILE.privacy.json has the guarantee, that of its study, the covered accuracy, the settings and the
+    costs.
     """
     import torch
 
+    from fedsim.results.exported_model import preparation_of
     from fedsim.results.models import read_model, read_unlisted
     from fedsim.results.ownership import refuse_as_output
     from fedsim.results.predictions import notes_on_choice
@@ -100,7 +102,7 @@ def export(
         with writing(classes_file):
             classes_file.write_text(json.dumps(classes, ensure_ascii=False), encoding="utf-8")
         print(f"{len(classes)} classes: {classes_file}")
-    _export_preparation(run, file.with_name(f"{file.name}.preparation.json"))
+    _export_preparation(run, preparation_of(file))
     _export_guarantee(run, file.with_name(f"{file.name}.privacy.json"))
 
 
@@ -121,7 +123,7 @@ def _export_guarantee(run: Result, file: Path) -> None:
 
 def _export_preparation(run: Result, file: Path) -> None:
     from fedsim.results.folder import PREPARATION
-    from fedsim.results.predictions import fitted_in, may_predict, with_inverse_link
+    from fedsim.results.predictions import completed_outputs, fitted_in, may_predict
 
     # That of an earlier export would not belong to the new model.
     with writing(file):
@@ -136,9 +138,8 @@ def _export_preparation(run: Result, file: Path) -> None:
     if fitted.uncovered:
         _note(f"{run.folder / PREPARATION} is left out, because epsilon does not cover {'; '.join(fitted.uncovered)}")
         return
-    outputs, _ = with_inverse_link(fitted.outputs, run)
     with writing(file):
-        fitted._replace(outputs=outputs).write(file)
+        fitted._replace(outputs=completed_outputs(fitted.outputs, run)).write(file)
     print(f"preparation of the inputs: {file}")
 
 

@@ -13,7 +13,7 @@ from fedsim.data.batches import LABELS
 from fedsim.data.draws import generator
 from fedsim.data.holding import Holding, placement_for
 from fedsim.data.in_memory import task_of_column
-from fedsim.data.missing import filled, with_fills_for_new_rows, with_matching_gaps
+from fedsim.data.missing import FILLING, filled, with_fills_for_new_rows, with_marks, with_matching_gaps
 from fedsim.data.names_of_parts import inputs_of, names_only, refuse_other_names, with_column_names
 from fedsim.data.node_partition import OWN_SETS, HeldLists
 from fedsim.data.node_tables import encode_tables, joined
@@ -153,6 +153,6 @@ def _of_tables(holding: Holding, clients: Sequence[Splits], common: Splits, labe
     if task == "classification":
         data = data.map_sets(lambda records: replace(records, label_values=template.columns[label]))
     data = checked(filled(with_matching_gaps(data)), constant="keep")
-    if missing == "mean":
-        data = with_fills_for_new_rows(data)
+    if missing in FILLING:
+        data = with_marks(with_fills_for_new_rows(data), missing)
     return replace(data, refill=lambda training, _: filled(data, training)) if data.gaps else data

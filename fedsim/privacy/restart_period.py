@@ -74,9 +74,13 @@ class _NoiseModel:
         return self.eta * self.sensitivity_in_radii * self.clip_diff * self.unit_weight
 
     def recommended_period(self, refresh_share: float) -> int:
-        """Return half of the stable period, but at most a tenth of the rounds, and at least 1."""
+        """Return half of the stable period, but at most half of the rounds, and at least 1.
+
+        The first steps may be long, which no public number tells. A second refresh discards the noise of their
+        differences, and at most doubles that of the refreshes.
+        """
         half_stable = math.floor(self.stable_period(refresh_share) / 2)
-        return max(1, min(half_stable, self.rounds // 10))
+        return max(1, min(half_stable, math.ceil(self.rounds / 2)))
 
     def best_share(self) -> float:
         """Return the share of the privacy budget for refreshes that balances their error with that of the differences.
@@ -199,8 +203,8 @@ def _explained(stable_period: float, period: int, share: float, rounds: int) -> 
         )
         return Advice(stable_period, period=1, refresh_share=1.0, why=why)
     why = (
-        f"the recommended restart_period is {period}: half of the stable period {stable_period:.3g}, and at most a"
-        f" tenth of {rounds} rounds"
+        f"the recommended restart_period is {period}: half of the stable period {stable_period:.3g}, and at most"
+        f" half of {rounds} rounds"
     )
     if period > 1:
         why += f". Full gradients use {share:.0%} of the privacy budget"

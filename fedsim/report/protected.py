@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+from fedsim.data.preparation import Preparation
 from fedsim.errors import InputError
 from fedsim.privacy.statement import in_plain_words, statement
 from fedsim.report import runs, sources
 from fedsim.report.parts import Table, text_of
 from fedsim.results.comparison.curves import variants
 from fedsim.results.ending import OUTCOMES
-from fedsim.results.preparation_file import read_fitted
+from fedsim.results.preparation_file import Fitted, read_fitted
 from fedsim.results.privacy_total import total_around
 from fedsim.results.protected import covered_facts, covered_settings
 from fedsim.results.result import Result, StudyResult
@@ -61,19 +62,30 @@ def _model(run: Result) -> dict[str, Any]:
         facts |= {"covered accuracy": score["value"], "deviation of its noise": score["deviation"]}
     if size > MOST_PARAMETERS:
         return facts | {"numbers": "see fedsim export"}
-    if coefficients := _by_column(run):
-        return facts | coefficients
+    fitted = read_fitted(run.complete_folder)
+    if fitted and not fitted.uncovered:
+        if coefficients := _by_column(run, fitted):
+            return facts | coefficients | _on_gaps(fitted.preparation)
+        facts |= _on_gaps(fitted.preparation)
     from fedsim.results.models import read_vector  # This imports torch.
 
     vector = read_vector(run.complete_folder, "mean").tolist()
     return facts | {f"x[{place}]": number for place, number in enumerate(vector)}
 
 
-def _by_column(run: Result) -> dict[str, Any]:
-    """Return the coefficients of a linear model in the units of its columns, if the guarantee covers these."""
-    fitted = read_fitted(run.complete_folder)
-    if fitted is None or fitted.uncovered:
-        return {}
+def _on_gaps(preparation: Preparation) -> dict[str, Any]:
+    """Return the value that a missing number counts as in each column, and the inputs that have no coefficient."""
+    values = preparation.gap_means
+    if preparation.fills_middle and not (values or preparation.gap_features):
+        values = {name: preparation.raw_value(name, 0) for name in preparation.ranges}
+    facts: dict[str, Any] = {f"value of a gap in {name}": value for name, value in values.items()}
+    if preparation.gap_features and not preparation.marked:
+        facts["further inputs, which only mark gaps"] = len(preparation.ranges)
+    return facts
+
+
+def _by_column(run: Result, fitted: Fitted) -> dict[str, Any]:
+    """Return the coefficients of a linear model in the units of its columns."""
     try:
         table: Any = run.coefficients()
     except InputError:  # The model is not linear in these columns.

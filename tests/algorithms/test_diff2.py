@@ -124,7 +124,7 @@ def test_starts_that_differ_are_averaged_by_the_server(tmp_path):
 
 @pytest.mark.slow
 def test_auto_follows_the_recommendation(tmp_path):
-    """`auto` fills in step, period and split from the promise. Only another period, or a useless one, gets a note."""
+    """`auto` fills in step, period and split from the promise. Only a shorter, unstable or useless one gets a note."""
     from fedsim.study.check import check
 
     content = scenario(
@@ -133,16 +133,20 @@ def test_auto_follows_the_recommendation(tmp_path):
     )  # fmt: skip
     (facts,) = check(content)
     constants = {constant["name"]: constant["value"] for constant in facts["constants"]}
-    assert constants["T"] == 40
+    assert constants["T"] == min(200, int(constants["stable period"] / 2)) > 40
     assert constants.keys() >= {"eta", "kappa T", "stable period", "z refresh"}
     assert not any("restart_period" in note for note in facts["warnings"])
     content["algorithm"]["restart_period"] = 7
     (other,) = check(content)
-    assert any("restart_period is 7, but the recommended restart_period is 40" in note for note in other["warnings"])
+    advised = f"restart_period is 7, but the recommended restart_period is {constants['T']:g}"
+    assert any(advised in note for note in other["warnings"])
+    content["algorithm"]["restart_period"] = 20
+    (single,) = check(content | {"schedule": {"horizon": 20}})
+    assert not any("restart_period" in note for note in single["warnings"])
     content["algorithm"]["restart_period"] = "auto"
-    (short,) = check(content | {"schedule": {"horizon": 19}})
+    (short,) = check(content | {"schedule": {"horizon": 2}})
     (note,) = (note for note in short["warnings"] if "restart_period is 1, so no differences are used" in note)
-    assert note.endswith("a tenth of 19 rounds")
+    assert note.endswith("half of 2 rounds")
     asked = {**CLIPPED, "eta": 1.0, "clip_diff": 1.0, "restart_period": "auto"}
     (small,) = check(scenario(asked, NETWORK, {"epsilon": 3.0}, rounds=200))
     assert any("DIFF2 does not help here" in note for note in small["warnings"])

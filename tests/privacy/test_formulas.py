@@ -26,12 +26,12 @@ def stable_period(rounds, share, part=1.0):
 
 
 def test_the_advised_period_is_half_of_the_stable_one():
-    """It is at most a tenth of the rounds, and 1 if differences amplify their noise at once."""
+    """It is at most half of the rounds, and 1 if differences amplify their noise at once."""
     advice = advise(PRIVACY, 2000, **SETTING, refresh_share=0.7, part=0.9)
     assert advice.stable_period == pytest.approx(stable_period(2000, 0.7, 0.9))
     assert (advice.period, advice.refresh_share) == (int(advice.stable_period / 2), 0.7)
     assert 1 < advice.period < 200
-    assert advise(PRIVACY, 100, **SETTING, refresh_share=0.7).period == 10
+    assert advise(PRIVACY, 100, **SETTING, refresh_share=0.7).period == 50
     for share, assumed in [(0.7, 0.7), (None, 0.8)]:
         advice = advise(PRIVACY, 40_000, **SETTING, refresh_share=share)
         assert advice.stable_period == pytest.approx(stable_period(40_000, assumed))

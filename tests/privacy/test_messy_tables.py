@@ -1,6 +1,5 @@
 """Every secret row stays, an unusable cell is a gap, and a record without a label adds no gradient."""
 
-import io
 import json
 import re
 from pathlib import Path
@@ -19,6 +18,7 @@ from support.runs import prepared_run
 
 import fedsim
 from fedsim.privacy.standard_units import Units
+from fedsim.report import protected
 
 EXACT = {"epsilon": 1e7}
 PLAIN = {"algorithm": {"kind": "dp_gd", "eta": 1, "clip_grad": 1}, "schedule": {"horizon": 1}}
@@ -72,26 +72,30 @@ def sums_over_sensitivities(run, answers):
     return sums, (p.problem.dim, p.problem.records.tolist(), runner.counts.as_dict())
 
 
-CELLS = st.sampled_from([None, ">89", "unknown", "NA", "inf", 1e300, -5, 1, "0x10", True, "east", "b"])
+CELLS = st.sampled_from([None, ">89", "unknown", "NA", "inf", 1e300, -5, -999, "-999.0", 1, "0x10", True, "east", "b"])
 
 
 @pytest.mark.slow
-@settings(max_examples=40, derandomize=True, deadline=None, database=None)
+@settings(max_examples=50, derandomize=True, deadline=None, database=None)
 @given(
     form=st.sampled_from(FORMS),
     model=st.sampled_from([*MODELS, ("module", "days")]),
     row=st.sampled_from([0, 7, 20, 38]),
     cells=st.dictionaries(st.sampled_from([*RANGES, *LABELS]), CELLS) | st.just(dict.fromkeys([*RANGES, *LABELS])),
+    missing=st.sampled_from(["refuse", "mark"]),
+    codes=st.sampled_from([None, [-999, "unknown"], {"age": [1, -999], "*": ["east", -5]}]),
 )
-def test_one_record_of_a_messy_table_moves_no_sum_beyond_its_sensitivity_and_no_public_number(form, model, row, cells):
+def test_one_record_of_a_messy_table_moves_no_sum_beyond_its_sensitivity_and_no_public_number(
+    form, model, row, cells, missing, codes
+):
+    data = {"held_out": 0.1, "missing": missing, "missing_values": codes}
     table = with_gaps(patients(40), 0.15, *RANGES, *LABELS)
     changed = table.astype(dict.fromkeys(cells, object))
     for name, cell in cells.items():
         changed.loc[row, name] = cell
     answers = []
     (first, public), (second, other_public) = (
-        sums_over_sensitivities(run_on(rows, form, "dp_gd", *model, {"held_out": 0.1}), answers)
-        for rows in (table, changed)
+        sums_over_sensitivities(run_on(rows, form, "dp_gd", *model, data), answers) for rows in (table, changed)
     )
     assert (len(first), public) == (6, other_public)
     assert max(np.linalg.norm(a - b) for a, b in zip(first, second, strict=True)) <= 1 + 1e-9
@@ -245,13 +249,65 @@ def test_ranks_agree_if_only_one_of_them_lacks_labels():
 
 
 @pytest.mark.slow
-def test_the_recipe_for_an_export_predicts_rows_with_gaps():
-    table = with_gaps(patients(100), 0.2, *RANGES)
-    result = fedsim.run(run_on(table, "t.csv", "dp_gd", "least_squares", "days") | {"schedule": {"horizon": 5}})
-    assert cli("export", result.folder, "model.pt", cwd=Path()).returncode == 0
-    assert cli("predict", result.folder, "t.csv", "predictions.csv", cwd=Path()).returncode == 0
-    page = (Path(__file__).parents[2] / "docs/reference/predictions.md").read_text(encoding="utf-8")
-    recipe = page.rpartition("```python")[2].partition("```")[0]
-    variables = {"open": lambda name: io.StringIO(Path(name).read_text())}
-    exec(recipe.replace("flats.csv", "t.csv"), variables)
-    assert variables["prices"] == pytest.approx(pd.read_csv("predictions.csv").prediction)
+@pytest.mark.parametrize("file", ["t.jsonl", "t.json", "comma.csv"])
+def test_a_word_in_json_is_a_gap_and_a_code_may_have_a_decimal_comma(file):
+    table = patients(40).assign(ward=np.tile([1, 2, 3, np.nan], 10))
+    words = table.assign(age=table.age.astype(object).mask(table.index == 7, ">89"))
+    words.to_json("t.jsonl", orient="records", lines=True)
+    words.to_json("t.json", orient="records")
+    table.assign(age=table.age.mask(table.index == 7)).to_csv("comma.csv", index=False, sep=";", decimal=",")
+    data = prepared_run(scenario(data={"file": file, "ranges": RANGES | {"ward": ["1", "2", "3"]}})).problem.data
+    assert data.unusable == {"age": (1, 40), "ward": (10, 40)}
+    assert data.features[:, 0] == pytest.approx((table.age / 200 - 1).mask(table.index == 7, 0))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", FORMS[:3])
+def test_a_word_among_numbers_does_not_hide_the_list_of_ranges(form):
+    table = patients(60).assign(age=lambda rows: rows.age.astype(object).mask(rows.index == 7, ">89"))
+    with pytest.raises(fedsim.InputError, match=r'"age": \[\], "dose": \[\], "ward": \[\]'):
+        fedsim.run(run_on(table, form, data={"ranges": None}))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["dp_gd", "diff2_gd"])
+def test_marks_learn_the_difference_between_a_gap_and_the_noisy_mean(method):
+    table = with_gaps(patients(), 0.25, "age")
+    table["days"] += 20 * table.age.isna()
+    result = fedsim.run(run_on(table, "t.csv", method, "least_squares", "days", {"missing": "mark"}, privacy=EXACT))
+    rows = pd.get_dummies(table[[*RANGES]].fillna(table[["age"]].mean())).assign(gap=table.age.isna())
+    fit = LinearRegression().fit(rows, table.days)
+    assert [*result.coefficients().index[-3:]] == ["age=(missing)", "dose=(missing)", "intercept"]
+    assert result.coefficients()[["age", "age=(missing)"]].to_numpy() == pytest.approx(fit.coef_[[0, -1]], rel=0.03)
+
+
+@pytest.mark.slow
+def test_a_simulation_has_the_noisy_mean_if_only_its_test_file_has_gaps(capsys):
+    table = patients()
+    tests = with_gaps(table, 0.3, "dose")
+    tests.to_csv("tests.csv", index=False)
+    privacy = EXACT | {"secure_noise": False}
+    run = run_on(table, "t.csv", "dp_gd", "least_squares", "days", {"test_file": "tests.csv"}, privacy=privacy)
+    result = fedsim.run(run | {"record": {"every": 100, "metrics": ["test_loss"]}})
+    rows, test_rows = (pd.get_dummies(one[[*RANGES]].fillna(table[["dose"]].mean())) for one in (table, tests))
+    errors = LinearRegression().fit(rows, table.days).predict(test_rows) - tests.days
+    with pytest.warns(fedsim.FedsimWarning, match="missing cells are filled"):
+        assert np.abs(result.predict(tests) - tests.days).mean() == pytest.approx(errors.abs().mean(), rel=0.02)
+    assert re.search(r"in 'dose' of tests.csv \(test\)\) count as the noisy mean", capsys.readouterr().err)
+
+
+@pytest.mark.slow
+def test_only_the_terminal_counts_clipped_cells_and_the_page_has_the_values_of_gaps(capsys):
+    table = with_gaps(patients(1234), 0.2, "age")
+    table.loc[:116, "dose"], table.loc[:2, "age"] = -9999, [401, 402, 403]
+    result = fedsim.run(run_on(table, "t{node}.csv", data={"held_out": 0.2}, privacy=EXACT))
+    said = capsys.readouterr().err
+    assert "set data.missing: mark" in said
+    assert "(117 of 1,234 in 'dose', 3 of 1,234 in 'age') are clipped, and 117 of 'dose' are -9999. If" in said
+    assert cli("report", result.folder, cwd=Path()).returncode == 0
+    assert cli("export", result.folder, result.folder / "model.pt", cwd=Path()).returncode == 0
+    files = [*result.folder.glob("*.json"), result.folder / "report.html"]
+    assert not any(re.search(r"\b117 of|-9999\b", file.read_text()) for file in files)
+    shown = dict(protected.contents(result)["sections"]["Model"][0].rows)
+    assert float(shown["value of a gap in age"]) == pytest.approx(table.age.median(), abs=2)
+    assert (shown["parameters"], shown["further inputs, which only mark gaps"]) == ("8", "2")

@@ -115,7 +115,9 @@ COVERED_KEYS = {
     "validation": [None, 0.25],
     "held_out_seed": [0, 1],
     "constant": ["refuse", "keep"],
-    "missing": ["refuse", "mean"],  # The ranges leave no cell for the mean.
+    "missing": ["refuse", "mean", "mark"],  # The ranges leave no cell for the mean.
+    "missing_values": [None, [-999, "unknown"]],
+    "gap_fill": ["auto", "middle"],
     "task": ["auto", "classification"],
     "header": [None, True],
     "gap_features": [False, "auto"],

@@ -14,7 +14,7 @@ from fedsim.data.notes import Note
 from fedsim.data.readers.csv_layout import DATE
 from fedsim.data.secret import are_secret
 from fedsim.errors import InputError
-from fedsim.formats.text import two_spellings
+from fedsim.formats.text import AMBIGUOUS_NUMBER, two_spellings
 from fedsim.system.kept_rules import current_rules
 
 # Numbers with currency signs, separators of thousands or a percent sign.
@@ -126,9 +126,9 @@ def as_numbers_if_distinct(values: NDArray[Any]) -> NDArray[Any]:
 def places_among(known: Sequence[str], levels: Sequence[str]) -> NDArray[np.int64]:
     """Return the index of each of the `levels` among the `known` categories, or -1 if it is not one of them.
 
-    Another file may spell a number differently, such as 1.0 or True for 1. This counts if only one category has its
-    value. All records of one of the files may also end in a full stop, as those of UCI's `adult.test` do, unless they
-    are secret.
+    Another file may spell a number differently, such as 1.0, 1,0 or True for 1. This counts if only one category has
+    its value. All records of one of the files may also end in a full stop, as those of UCI's `adult.test` do, unless
+    they are secret.
     """
     for with_stop, without in () if are_secret() else ((levels, known), (known, levels)):
         if all(text.endswith(".") for text in with_stop) and not any(text.endswith(".") for text in without):
@@ -151,6 +151,8 @@ def unique_spellings(classes: Sequence[str], cells: Iterable[str]) -> dict[str, 
 
 
 def _value_of(text: str) -> Any:
+    if not AMBIGUOUS_NUMBER.fullmatch(text):  # The comma of 1,000 may separate thousands.
+        text = text.replace(",", ".")
     return {"false": 0.0, "true": 1.0}.get(text.lower(), _plain_number(text))
 
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import io
+import json
 import re
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -16,10 +18,11 @@ import pyarrow.json
 from numpy.typing import NDArray
 
 from fedsim.data.readers.arff import arff_columns
-from fedsim.data.readers.arrow import arrow_columns, frame_columns, is_saved_index
+from fedsim.data.readers.arrow import arrow_columns, as_text_if_mixed, frame_columns, is_saved_index
 from fedsim.data.readers.columns import column_by_column, with_text_as_objects
 from fedsim.data.readers.csv_layout import Request, Schema
 from fedsim.data.readers.csv_table import csv_columns
+from fedsim.data.secret import are_secret
 from fedsim.errors import InputError
 from fedsim.formats.compressed import COMPRESSION_SUFFIXES, opened
 from fedsim.formats.nesting import parsed_json, refuse_deep_json
@@ -230,12 +233,18 @@ def _of_json(path: Path, where: str, lines: bool) -> Columns:
     """Return the columns of JSON records: one record per line, a list of records, or a table that pandas has saved."""
     with opened(path, where) as file:
         try:
-            if lines:
-                for number, line in enumerate(file, start=1):  # pyarrow would crash.
-                    refuse_deep_json(line, where, number)
-                file.seek(0)
-                return arrow_columns(pyarrow.json.read_json(file))
-            return frame_columns(_frame_of_json(parsed_json(file.read(), where)))
+            if not lines:
+                return frame_columns(_frame_of_json(parsed_json(file.read(), where)).apply(as_text_if_mixed))
+            for number, line in enumerate(file, start=1):  # pyarrow would crash.
+                refuse_deep_json(line, where, number)
+            file.seek(0)
+            content = file.read()
+            # Arrow is faster, but refuses a word among numbers. No secret cell may choose the reader of the others.
+            if not are_secret():
+                with suppress(pyarrow.ArrowInvalid):
+                    return arrow_columns(pyarrow.json.read_json(pyarrow.BufferReader(content)))
+            records = [dict(json.loads(line).items()) for line in content.splitlines() if line.strip()]
+            return frame_columns(_frame_of_json(records).apply(as_text_if_mixed))
         except InputError, MemoryError:
             raise
         except (pyarrow.ArrowException, ValueError, TypeError, AttributeError) as error:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.results.migrations import recipe_of_3
+from fedsim.results.migrations import recipe_of_3, tables_of_3
 
 if TYPE_CHECKING:
     from fedsim.results.migrations import Facts, Files
@@ -25,9 +25,10 @@ def checkpoint(arrays: dict[str, Any]) -> dict[str, Any]:
 
 
 def preparation(content: Facts) -> Facts:
-    return content
+    return tables_of_3.preparation(content)
 
 
 def with_defaults(sections: dict[str, Any], base: Path) -> dict[str, Any]:
     """Return the sections of one run, with the old value of each changed default that they do not set."""
+    sections = tables_of_3.with_defaults(sections)
     return sections

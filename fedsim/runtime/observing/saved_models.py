@@ -112,7 +112,10 @@ class ModelSaver:
         self._write_final_models(runner.models(), facts)
         self._write_client_scores(runner)
         is_reported = p.layout.rank == 0 and not p.scenario.is_tuning
+        units = getattr(p.algorithm, "_units", None)
+        centres = units.gap_centres(runner.hashed_fields()["scaling"]) if units and units.marks else None
         if is_reported and (fitted := fitted_of(p.problem, is_private=p.scenario.has_secret_records)):
+            fitted = fitted.with_gap_means(centres) if centres else fitted
             fitted.write(self._folder / PREPARATION)
         if p.layout.rank == 0 and p.problem.box is not None:
             write_points(self._folder, p.problem.in_user_units)
