@@ -79,6 +79,38 @@ def study(tmp_path_factory):
 
 
 @pytest.mark.slow
+def test_a_network_in_epochs_has_true_bands_and_colours(browser, tmp_path):
+    """Its nodes start from one model, and `train_loss` has no value at the start."""
+    scenario = RING | {
+        "name": "epochs",
+        "problem": {"kind": "module", "hidden": [4], "data": {"kind": "iris", "normalise": "columns", "held_out": 0.3}},
+        "algorithm": {"kind": "decentralized_sgd", "eta": 0.2, "batch": {"size": 4, "kind": "epoch"}},
+        "variants": {"D-SGD": {}, "all-reduce": {"algorithm.kind": "allreduce_sgd"}},
+        "schedule": {"horizon": "6 epochs"},
+        "record": {"every": "1 epochs", "metrics": ["train_loss", "test_accuracy"]},
+        "seeds": 3,
+    }
+    study = fedsim.run(scenario, folder=tmp_path)
+    runs = [run for run in study.runs if run.variant == "D-SGD"]
+    low, high = read_frames(runs[0].folder).span()
+    assert -10 < low < high == read_frames(runs[0].folder).log_error.max()
+    with opened(browser, write(study).resolve().as_uri()) as page:
+        assert "6 epochs" in page.text_content("#rest")
+        assert page.get_attribute(".status", "class") == "status plain"
+        page.get_by_label("D-SGD", exact=True).uncheck()
+        assert "without using the edges" in page.inner_text("#panels")
+        page.get_by_label("D-SGD", exact=True).check()
+        page.get_by_label("all-reduce", exact=True).uncheck()
+        page.select_option("#cost", "epochs")
+        (band,) = page.evaluate("state.figures.curves.sources[1].data.y")
+        assert band[0] == pytest.approx(np.quantile([run.column("test_accuracy")[0] for run in runs], 0.25))
+        assert "3 seeds" in page.evaluate("state.figures.curves.notes[0]")
+        page.select_option("#metric", "train_loss")
+        page.select_option("#scale", "x")
+        assert page.evaluate("state.figures.curves.x.range[0]") < 1
+
+
+@pytest.mark.slow
 def test_menus_table_and_slider_show_the_recorded_numbers(browser, study):
     """Each control changes what is drawn. A name with markup stays text."""
     metrics = study.runs[0].metrics

@@ -162,7 +162,7 @@ def test_training_alone_does_not_set_the_level_on_a_cluster(tmp_path):
     result = study(tmp_path, [(name, seed, curves[name], options[name]) for name in curves for seed in range(3)])
     (sentence,) = fedsim.answer(result).sentences
     assert "To reach a loss of 0.1, steady is best. It needs 2 simulated seconds, 33 % fewer than hasty (3)" in sentence
-    assert "alone did not reach the target" in sentence
+    assert "alone did not reach the level" in sentence
 
 
 def test_the_command_asks_at_the_easier_target_that_has_ended_the_runs(tmp_path):

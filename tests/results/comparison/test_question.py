@@ -72,7 +72,7 @@ def test_the_winner_is_that_of_a_paired_t_test_on_logarithms(tmp_path):
         ({"A": [100, 100], "B": [25_000, 25_000]}, "A", "and B needs 250 times as many (25,000)."),
         ({"A": [100], "B": [300]}, None, "A needs 100 bytes, 67 % fewer than B (300). This rests on one seed"),
         ({"A": [100, 100], "B": [0, 0]}, "A", "A is best. It needs 100 bytes. B did not reach the target"),
-        ({"A": [100] * 3, "B": [50, 50, 0]}, None, "between A (100) and B (not reached (1 of 3))"),
+        ({"A": [100] * 3, "B": [50, 50, 0]}, None, "between A (100) and B (not reached on 1 of 3 seeds)"),
         ({"A": [100, 0], "B": [0, 0]}, None, "No variant reaches a loss of 1 on every seed"),
     ],
 )

@@ -187,9 +187,11 @@ def test_every_verdict_agrees_with_its_curves(tmp_path, seeds):
         check_other_outputs(default)
         if level := default.views[0].level:
             asked = asking(folder, level)
-            assert {*asked.sentences[0][:-1].split(". ")} <= {*default.sentences[0][:-1].split(". ")}
+            assert "target" not in default.sentences[0]
+            as_level = asked.sentences[0].replace("target", "level")
+            assert {*as_level[:-1].split(". ")} <= {*default.sentences[0][:-1].split(". ")}
             assert column(default, f"bytes to {level:g}") == column(asked, f"bytes to {level:g}")
-            assert set(asked.caveats) <= set(default.caveats)
+            assert {note.replace("target", "level") for note in asked.caveats} <= set(default.caveats)
             check_costs(curves, asked, level, seen)
             seen["default level"] += 1
         asked = asking(folder, 1e-5)
