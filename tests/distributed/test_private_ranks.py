@@ -7,6 +7,7 @@ import pytest
 from support.launching import launch, needs_mpi
 from support.private_cases import LOGISTIC, scenario
 from support.studies import CLIPPED
+from support.system_noise import noise_of_test  # noqa: F401 - it seeds the audit
 
 import fedsim
 from fedsim.privacy.ledger import FILE
@@ -31,9 +32,12 @@ def test_secrets_of_the_system_are_the_same_on_all_ranks(tmp_path):
 @needs_mpi
 @pytest.mark.slow
 def test_secure_pairwise_noise_cancels_across_ranks_and_passes_the_audit(tmp_path):
-    """With negligible gradients and almost no excess, the mean has the noise of a trusted server."""
+    """With negligible gradients and almost no excess, the mean has the noise of a trusted server.
+
+    The ranks' noise has no seed, so the bound on its size is seven deviations.
+    """
     rng = np.random.default_rng(0)
-    np.savez(tmp_path / "t.npz", X=rng.normal(size=(80, 2000)), y=np.arange(80) % 2)
+    np.savez(tmp_path / "t.npz", X=rng.normal(size=(80, 3000)), y=np.arange(80) % 2)
     content = {
         "topology": {"kind": "complete", "n": 4},
         "problem": {"kind": "logistic", "data": {"kind": "npz", "file": "t.npz"}},

@@ -345,8 +345,7 @@ def test_the_command_audits_a_run_and_its_books(tmp_path):
 @pytest.mark.parametrize("is_secure", [True, False])
 def test_the_audit_tests_the_generator_of_the_run(monkeypatch, is_secure):
     """A fault of the secure generator only breaks a run that uses it."""
-    monkeypatch.setattr(
-        "fedsim.engine.features.noise.system_normal", lambda count: np.random.default_rng().normal(0, 0.5, count)
-    )
+    rng = np.random.default_rng(0)
+    monkeypatch.setattr("fedsim.engine.features.noise.system_normal", lambda count: rng.normal(0, 0.5, count))
     run = prepared({"kind": "dp_gd", "eta": 0.1, "clip_grad": 1}, privacy={"epsilon": 2, "secure_noise": is_secure})
     assert ("times what is claimed" in str(audit(run, trials=400).broken)) == is_secure
