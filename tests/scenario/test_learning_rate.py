@@ -106,7 +106,7 @@ PRIVATE = {"problem": TABLE, "privacy": {"epsilon": 1, "delta": 1e-5}}
             SGD | {"clip": 1, "batch": {"size": 2}},
             {"algorithm.kind": "gossip_sgd", "algorithm.lr": 0.1},
             {},
-            "gossip_sgd: a new algorithm.kind removes the other keys: clip.",
+            "gossip_sgd cannot take these parts of the recipe, and runs without them: clipping",
         ),
         (SGD | {"batch": {"size": 2}}, {"algorithm": {"kind": "extra"}}, {}, "removes the other keys: batch."),
         (
@@ -135,7 +135,8 @@ def test_warnings_precede_the_first_run_and_are_stored(tmp_path, capsys):
     early = []
     variants = {"A": {}, "B": {"algorithm.kind": "extra"}}
     progress = lambda *_: early.append(capsys.readouterr().err)
-    study = fedsim.run(BASE | {"algorithm": SGD, "variants": variants}, folder=tmp_path, progress=progress)
+    sections = {"algorithm": SGD | {"order": "mix_first"}, "variants": variants}
+    study = fedsim.run(BASE | sections, folder=tmp_path, progress=progress)
     (warning,) = study.facts["notes"]
     assert early[0] == f"warning  {warning}\n"
     assert warning in str(fedsim.answer(study))

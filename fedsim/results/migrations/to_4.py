@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.results.migrations import recipe_of_3, tables_of_3
+from fedsim.results.migrations import corrections_of_3, recipe_of_3, tables_of_3
 
 if TYPE_CHECKING:
     from fedsim.results.migrations import Facts, Files
@@ -21,7 +21,7 @@ def study(facts: Facts, runs: Callable[[], list[Facts]]) -> Facts:
 
 
 def checkpoint(arrays: dict[str, Any]) -> dict[str, Any]:
-    return arrays
+    return corrections_of_3.marked(arrays)
 
 
 def preparation(content: Facts) -> Facts:

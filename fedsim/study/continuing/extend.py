@@ -149,8 +149,8 @@ def _check_same_schedules(old: Algorithm, new: Algorithm, steps: int) -> None:
 
 def _check_same_derived_values(old: Algorithm, new: Algorithm) -> None:
     """Raise an error if a parameter without a schedule differs between the old and the new horizon."""
-    # `_changing` holds the schedules, which are compared separately. `_rounds_planned` follows the horizon itself.
-    allowed_to_differ = ("_changing", "_rounds_planned")
+    # `_changing` holds the schedules, which are compared separately, and `_peaks` follows from them.
+    allowed_to_differ = ("_changing", "_peaks", "_rounds_planned")
     for name, old_value in vars(old).items():
         if name in allowed_to_differ:
             continue
