@@ -6,17 +6,19 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.results.migrations import corrections_of_3, recipe_of_3, tables_of_3
+from fedsim.results.migrations import corrections_of_3, curves_of_3, recipe_of_3, tables_of_3
 
 if TYPE_CHECKING:
     from fedsim.results.migrations import Facts, Files
 
 
 def run(facts: Facts, files: Files) -> Facts:
+    facts = curves_of_3.run(facts)
     return facts
 
 
 def study(facts: Facts, runs: Callable[[], list[Facts]]) -> Facts:
+    facts = curves_of_3.study(facts)
     return recipe_of_3.with_version_of_recipe(facts)
 
 
