@@ -84,8 +84,8 @@ def test_snippets_run(pages, tmp_path):
     """Files are written, commands exit with 0, and Python runs, in the order of the pages."""
     (tmp_path / "scenarios").symlink_to(ROOT / "scenarios")
     steps = []
-    if pages[0].stem == "recipes":
-        shutil.copytree(DOCS / "recipes", tmp_path, dirs_exist_ok=True)
+    if pages[0].stem == "examples":
+        shutil.copytree(DOCS / "examples", tmp_path, dirs_exist_ok=True)
         steps += [("python", file.read_text()) for file in sorted(tmp_path.glob("*.py"))]
     for language, text in BLOCK.findall("".join(page.read_text() for page in pages)):
         name = re.match(r"# file: (\S+)\n", text)
@@ -151,10 +151,10 @@ def test_commands_in_prose_are_ones_that_the_command_line_takes(file):
         command.make_context(name, words)
 
 
-def test_the_index_names_every_recipe():
+def test_the_index_names_every_example():
     """A file that no page links could not be found."""
     guide = "".join(page.read_text() for page in DOCS.glob("guide/*.md"))
-    files = [file.relative_to(DOCS).as_posix() for file in (DOCS / "recipes").rglob("*.py")]
+    files = [file.relative_to(DOCS).as_posix() for file in (DOCS / "examples").rglob("*.py")]
     assert [file for file in files if f"(../{file})" not in guide] == []
 
 

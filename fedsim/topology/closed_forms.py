@@ -1,6 +1,6 @@
 """Closed forms of spectral quantities for stars, complete graphs, and products of paths and rings, of any size.
 
-All quantities are for rates of 1. The graph is recognised by its `recipe` or by its degrees. References: Chung,
+All quantities are for rates of 1. The graph is recognised by its generator or by its degrees. References: Chung,
 Spectral Graph Theory (1997); Nabli & Oyallon, JMLR 2025, section 3, with values for `P = L / m`.
 """
 
@@ -21,7 +21,7 @@ MAX_GRID_SIDE = 4000  # longest side of a grid whose resistances are computed wi
 
 def extreme_eigenvalues(topology: Topology) -> tuple[float, float] | None:
     """Return the smallest positive and the largest eigenvalue of the Laplacian, or None if no closed form is known."""
-    kind, parameters = _recipe(topology)
+    kind, parameters = _generator_of(topology)
     n = float(topology.n)
     if kind == "complete":
         return n, n
@@ -55,7 +55,7 @@ def _half_largest_resistance(topology: Topology) -> float | None:
 
     The graph must be one whose eigenvalues `extreme_eigenvalues` knows.
     """
-    kind, parameters = _recipe(topology)
+    kind, parameters = _generator_of(topology)
     if kind in ("star", "path"):  # In a tree, R is 1.
         return 0.5
     if kind in ("ring", "complete", "hypercube"):
@@ -71,7 +71,7 @@ def _half_largest_resistance(topology: Topology) -> float | None:
 
 def resistances(topology: Topology) -> Vector | None:
     """Return the resistance of every edge `[m]` for rates of 1, or None if no closed form is known."""
-    kind, _ = _recipe(topology)
+    kind, _ = _generator_of(topology)
     if kind in ("star", "path"):
         return np.ones(topology.m)
     if kind in ("ring", "complete", "hypercube"):
@@ -79,10 +79,10 @@ def resistances(topology: Topology) -> Vector | None:
     return None
 
 
-def _recipe(topology: Topology) -> tuple[str, dict[str, Any]]:
+def _generator_of(topology: Topology) -> tuple[str, dict[str, Any]]:
     """Return the name and the parameters of a connected graph's generator, or `("", {})` if it is unknown.
 
-    A graph that has not recorded them in its `recipe` may be recognised by its degrees.
+    A graph that has not recorded them may be recognised by its degrees.
     """
     n = topology.n
     m = topology.m

@@ -1,4 +1,4 @@
-"""The guide's recipe for SWIFT with compressed messages."""
+"""The guide's example for SWIFT with compressed messages."""
 
 import runpy
 from pathlib import Path
@@ -11,7 +11,7 @@ from fedsim.compression import TopK
 
 pytestmark = pytest.mark.slow
 
-RECIPE = Path(__file__).parents[2] / "docs" / "recipes" / "blocked_swift.py"
+EXAMPLE = Path(__file__).parents[2] / "docs" / "examples" / "blocked_swift.py"
 TASK = {
     "topology": {"kind": "ring", "n": 4},
     "problem": {"kind": "ridge", "l2": 0.1, "data": {"kind": "synthetic_regression", "samples": 10, "dim": 20}},
@@ -25,7 +25,7 @@ TASK = {
 def blocked_swift(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
-    return runpy.run_path(str(RECIPE))["BlockedSwift"]
+    return runpy.run_path(str(EXAMPLE))["BlockedSwift"]
 
 
 def test_it_follows_swift_and_converges_with_a_fraction_of_the_bytes(blocked_swift):

@@ -39,7 +39,7 @@ TO_COPY = (
 def test_a_method_imports_only_documented_names(name):
     """Users can copy these methods, because they use nothing that the guide does not show."""
     tree = ast.parse((ROOT / "fedsim" / "algorithms" / f"{name}.py").read_text())
-    guide = "".join(page.read_text() for page in (DOCS / "reference/custom-algorithms.md", *DOCS.glob("recipes/*.py")))
+    guide = "".join(page.read_text() for page in (DOCS / "reference/custom-algorithms.md", *DOCS.glob("examples/*.py")))
     for node in ast.walk(tree):
         if isinstance(node, ast.ImportFrom) and node.module.startswith("fedsim"):
             assert node.module in guide

@@ -465,11 +465,10 @@ def test_shipped_baselines_use_what_the_guide_documents():
     """Custom methods can use the same names, requests and arguments as built-in ones."""
     methods = ["extra", "lead", "local_steps", "admm", "momentum", "directed", "clipped_gossip"]
     shared = ["gradient_method", "variance_reduction", "steps"]  # written as methods are, of the same things
-    of_one_option = ["optimisers", "proximal"]  # The key `optimiser` is no part of any of these methods.
     root = Path(fedsim.__file__).parents[1]
     page = (root / "docs/reference/custom-algorithms.md").read_text()
-    for recipe in root.glob("docs/recipes/*.py"):
-        _, explanation, code = recipe.read_text().split('"""', 2)
+    for example in root.glob("docs/examples/*.py"):
+        _, explanation, code = example.read_text().split('"""', 2)
         page += f"{explanation}```{code}```"
     documented = set(re.findall(r"\w+", " ".join(re.findall(r"```.*?```|`[^`]+`", page, re.DOTALL))))
     used = set()
@@ -477,11 +476,11 @@ def test_shipped_baselines_use_what_the_guide_documents():
         for node in ast.walk(ast.parse((root / f"fedsim/algorithms/{name}.py").read_text())):
             if isinstance(node, ast.ImportFrom) and str(node.module).startswith("fedsim"):
                 module = str(node.module).removeprefix("fedsim.")
-                if module.removeprefix("algorithms.") not in shared + of_one_option:
-                    assert module.split(".")[0] in ("api", "compression", "errors"), f"{name} imports {module}"
+                if module.removeprefix("algorithms.") not in shared:
+                    is_public = module.split(".")[0] in ("api", "compression", "errors") or f"`{node.module}`" in page
+                    assert is_public, f"{name} imports {module}"
                     used |= {alias.name for alias in node.names}
             elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
                 used |= {node.attr} if node.value.id in ("f", "rng", "setting", "packet", "received") else set()
     assert {"gradient", "Mix", "require", "offsets"} <= used
-    used.discard("Algorithm")  # A mixin derives from it, where a single method would derive from `SyncAlgorithm`.
     assert used <= documented, f"the guide does not say what these are: {sorted(used - documented)}"

@@ -340,7 +340,7 @@ def test_shift_moves_features() -> None:
     assert data.task == "multiclass"
 
 
-def test_dadao_recipe() -> None:
+def test_the_data_of_dadao() -> None:
     """The DADAO regression nodes have unrelated positive coefficients up to 100, times a factor up to 5."""
     data = load({"kind": "dadao_regression", "dim": 3, "noise": 0, "samples": 50}, HERE, n=200)
     pairs = zip(np.split(data.features, 200), np.split(data.labels, 200), strict=True)

@@ -8,7 +8,7 @@ from support.cases import without_trials
 import fedsim
 from fedsim.tools.audit.audit import audit_run
 
-RECIPE = (Path(__file__).parents[2] / "docs" / "recipes" / "noisy.py").read_text()
+EXAMPLE = (Path(__file__).parents[2] / "docs" / "examples" / "noisy.py").read_text()
 MORE = """
 
 from fedsim import Mean
@@ -29,8 +29,8 @@ class OnGraph(Descent):
 
 @pytest.fixture
 def run(tmp_path):
-    """Return a function that runs a class of the guide's recipe, or a built-in method."""
-    (tmp_path / "noisy.py").write_text(RECIPE + MORE)
+    """Return a function that runs a class of the guide's example, or a built-in method."""
+    (tmp_path / "noisy.py").write_text(EXAMPLE + MORE)
 
     def result(algorithm, trust="central"):
         is_custom = isinstance(algorithm, str)

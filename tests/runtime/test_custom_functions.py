@@ -16,7 +16,7 @@ from support.launching import MPIRUN, command
 import fedsim
 
 PAGE = Path(fedsim.__file__).parent.parent / "docs/guide/custom-problems.md"
-RECIPES = re.findall(r"^```python\n(.*?)^```", PAGE.read_text().partition("\n## Custom functions")[2], re.M | re.S)
+EXAMPLES = re.findall(r"^```python\n(.*?)^```", PAGE.read_text().partition("\n## Custom functions")[2], re.M | re.S)
 RING = (np.eye(4) + np.roll(np.eye(4), 1, 0) + np.roll(np.eye(4), -1, 0)) / 3
 CENTRES = np.random.default_rng(0).normal(size=(6, 3))
 USUAL = {
@@ -49,9 +49,9 @@ def run(**sections):
     return fedsim.run(**USUAL | sections, folder=tempfile.mkdtemp(dir="."))
 
 
-def recipe(number):
+def example(number):
     variables = {"__name__": "__main__"}
-    exec(RECIPES[number], variables)
+    exec(EXAMPLES[number], variables)
     return SimpleNamespace(**variables)
 
 
@@ -72,8 +72,8 @@ def pairs(order):
 
 @pytest.mark.slow
 def test_sparse_recovery_equals_a_loop():
-    """The recipe records the distance to the truth of a plain loop, and stops by it."""
-    page = recipe(0)
+    """The example records the distance to the truth of a plain loop, and stops by it."""
+    page = example(0)
     a = page.features.reshape(4, 10, 60)
     x = y = g = np.zeros((4, 60))
     errors = [np.linalg.norm(page.truth)]
@@ -89,8 +89,8 @@ def test_sparse_recovery_equals_a_loop():
 
 @pytest.mark.slow
 def test_the_online_problem_equals_a_loop():
-    """The recipe has the models and the regret of a plain loop with new data for every node and round."""
-    page = recipe(1)
+    """The example has the models and the regret of a plain loop with new data for every node and round."""
+    page = example(1)
     x, regret = np.zeros((4, 2)), 0
     for k in range(60):
         a = np.array([stream("formula", node, k, 0).normal(size=2) for node in range(4)])
@@ -103,8 +103,8 @@ def test_the_online_problem_equals_a_loop():
 
 @pytest.mark.slow
 def test_moving_nodes_equal_a_loop():
-    """The recipe has the models of a plain loop of gradient tracking on the same random graphs."""
-    page = recipe(2)
+    """The example has the models of a plain loop of gradient tracking on the same random graphs."""
+    page = example(2)
     x, y = np.zeros((20, 3)), -page.centres
     for k in range(60):
         w = page.nearby(k, SimpleNamespace(n=20), stream("mixing", k, 0))
@@ -115,10 +115,10 @@ def test_moving_nodes_equal_a_loop():
 
 @pytest.mark.slow
 @pytest.mark.skipif(not MPIRUN, reason="needs MPI")
-def test_the_recipes_have_one_digest_on_two_processes(tmp_path):
+def test_the_examples_have_one_digest_on_two_processes(tmp_path):
     """Digests and metrics do not depend on the processes, also if the graphs come from a global generator."""
-    from_global = RECIPES[2].replace("rng.random", "np.random.random").replace('"moving"', '"global"')
-    script = "\n".join([*RECIPES, from_global])
+    from_global = EXAMPLES[2].replace("rng.random", "np.random.random").replace('"moving"', '"global"')
+    script = "\n".join([*EXAMPLES, from_global])
     exec(script, {"__name__": "__main__"})
     (job := tmp_path / "job").mkdir()
     (job / "script.py").write_text(script)

@@ -42,7 +42,7 @@ number = 3
 """
 
 
-RECIPES = Path(__file__).parents[2] / "docs" / "recipes" / "trackers"
+EXAMPLES = Path(__file__).parents[2] / "docs" / "examples" / "trackers"
 
 
 @pytest.fixture(autouse=True)
@@ -106,10 +106,10 @@ def stand_in(monkeypatch, name, **functions):
     monkeypatch.setitem(sys.modules, name, module)
 
 
-def play_recipe(folder, name):
-    """Write a recipe of the guide to its file, run it as `--hook` does, and return the run."""
+def play_example(folder, name):
+    """Write an example of the guide to its file, run it as `--hook` does, and return the run."""
     file, _, _ = name.partition(":")
-    (folder / file).write_text((RECIPES / file).read_text())
+    (folder / file).write_text((EXAMPLES / file).read_text())
     with hooks([name]):
         run = fedsim.run(TINY, folder="out")
     assert run.facts["notes"] == []
@@ -117,7 +117,7 @@ def play_recipe(folder, name):
 
 
 @pytest.mark.filterwarnings("default")  # of TensorBoard's own packages
-def test_the_recipe_for_tensorboard_logs_every_metric(folder, monkeypatch):
+def test_the_example_for_tensorboard_logs_every_metric(folder, monkeypatch):
     """It uses the real package if that is installed, and otherwise a stand-in with the same calls."""
     values, real = [], find_spec("tensorboard") is not None
     if not real:
@@ -136,7 +136,7 @@ def test_the_recipe_for_tensorboard_logs_every_metric(folder, monkeypatch):
                 values.append("closed")
 
         stand_in(monkeypatch, "torch.utils.tensorboard", SummaryWriter=SummaryWriter)
-    run = play_recipe(folder, "to_tensorboard.py:TensorBoard")
+    run = play_example(folder, "to_tensorboard.py:TensorBoard")
     if real:
         assert list(folder.glob("logs/tiny/events*"))
     else:
@@ -144,7 +144,7 @@ def test_the_recipe_for_tensorboard_logs_every_metric(folder, monkeypatch):
         assert values[-1] == "closed"
 
 
-def test_the_recipe_for_weights_and_biases_passes_on_everything(folder, monkeypatch):
+def test_the_example_for_weights_and_biases_passes_on_everything(folder, monkeypatch):
     """It runs with a stand-in, because the package is large and contacts its makers."""
     rows, files, begun = [], [], []
 
@@ -154,19 +154,19 @@ def test_the_recipe_for_weights_and_biases_passes_on_everything(folder, monkeypa
         return SimpleNamespace(log=lambda row, step: rows.append((step, row["loss"])), save=save, finish=begun.clear)
 
     stand_in(monkeypatch, "wandb", init=init)
-    run = play_recipe(folder, "to_wandb.py:WandB")
+    run = play_example(folder, "to_wandb.py:WandB")
     assert rows == list(enumerate(run.metrics["loss"]))
     assert "model.npz" in files
     assert begun == []
 
 
-def test_the_recipe_for_mlflow_passes_on_everything(folder, monkeypatch):
+def test_the_example_for_mlflow_passes_on_everything(folder, monkeypatch):
     """It runs with a stand-in, because the package is large and contacts its makers."""
     calls = []
     names = ("set_experiment", "start_run", "log_dict", "log_params", "log_metrics", "log_artifact", "end_run")
     note = lambda name: lambda *given, **keys: calls.append((name, given, keys))
     stand_in(monkeypatch, "mlflow", **{name: note(name) for name in names})
-    run = play_recipe(folder, "to_mlflow.py:MLflow")
+    run = play_example(folder, "to_mlflow.py:MLflow")
     losses = [(keys["step"], given[0]["loss"]) for name, given, keys in calls if name == "log_metrics"]
     assert losses == list(enumerate(run.metrics["loss"]))
     assert {name for name, _, _ in calls} == set(names)
@@ -175,7 +175,7 @@ def test_the_recipe_for_mlflow_passes_on_everything(folder, monkeypatch):
 
 @pytest.mark.slow
 def test_a_live_run_shows_its_default_interval(tmp_path):
-    """The recipes for trackers divide by it."""
+    """The examples for trackers divide by it."""
     intervals = []
 
     class Tracker:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from search import generated, recipes
+from search import examples, generated
 
 import fedsim
 
@@ -162,9 +162,9 @@ def main():
             faults += 1
             print(f"FAULT in method {number}:", *traceback.format_exception(error, limit=-3), sep="\n", flush=True)
     with tempfile.TemporaryDirectory() as folder:
-        for place, scenario in enumerate(recipes.scenarios(Path(folder))):
-            recipes.compare(scenario, options.first + place, Path(folder))
-    print(f"{options.count} methods from {options.first} on and all recipes were compared, with {faults} faults.")
+        for place, scenario in enumerate(examples.scenarios(Path(folder))):
+            examples.compare(scenario, options.first + place, Path(folder))
+    print(f"{options.count} methods from {options.first} on and all examples were compared, with {faults} faults.")
     return bool(faults)
 
 

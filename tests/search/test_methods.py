@@ -1,7 +1,7 @@
-"""Generated custom methods equal a plain loop, and the recipes of the guide work in every mode."""
+"""Generated custom methods equal a plain loop, and the examples of the guide work in every mode."""
 
 import pytest
-from search import methods, recipes
+from search import examples, methods
 
 
 @pytest.fixture
@@ -22,9 +22,9 @@ def test_generated_methods_have_their_own_results_in_a_worker():
 
 
 @pytest.mark.slow
-def test_the_checks_accept_every_recipe(tmp_path):
-    """Every recipe passes both checks without a note, and `steps` gives the numbers of its run."""
+def test_the_checks_accept_every_example(tmp_path):
+    """Every example passes both checks without a note, and `steps` gives the numbers of its run."""
     count = 0
-    for count, scenario in enumerate(recipes.scenarios(tmp_path), 1):
-        recipes.compare(scenario, count, tmp_path)
+    for count, scenario in enumerate(examples.scenarios(tmp_path), 1):
+        examples.compare(scenario, count, tmp_path)
     assert count > 20

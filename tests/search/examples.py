@@ -1,4 +1,4 @@
-"""The recipes of the guide as scenarios. Each one must pass the checks, and give the same numbers in every mode."""
+"""The examples of the guide as scenarios. Each one must pass the checks, and give the same numbers in every mode."""
 
 import contextlib
 import random
@@ -12,13 +12,13 @@ import fedsim
 import fedsim.testing
 
 DOCS = Path(__file__).parents[2] / "docs"
-FILES = sorted({*DOCS.glob("recipes/*.py")} - {DOCS / "recipes/leaf_and_images.py"})  # That one has no method.
+FILES = sorted({*DOCS.glob("examples/*.py")} - {DOCS / "examples/leaf_and_images.py"})  # That one has no method.
 PAGE = DOCS / "guide" / "asynchronous-methods.md"
 ROUNDS = 4
 
 
 def scenarios(folder):
-    """Run the recipes in a folder, and yield each scenario of `fedsim.run` while its files are importable."""
+    """Run the examples in a folder, and yield each scenario of `fedsim.run` while its files are importable."""
     calls = []
     run = fedsim.run
 
@@ -48,7 +48,7 @@ def scenarios(folder):
 
 
 def compare(scenario, number, folder):
-    """Assert that both checks accept a recipe, and that its steps equal its run. The number sets seed and blocks."""
+    """Assert that both checks accept an example, and that its steps equal its run. The number sets seed and blocks."""
     scenario = scenario | {"seed": number}
     fedsim.check(scenario)
     report = fedsim.testing.check(scenario)

@@ -4,7 +4,7 @@ In `Sum(v, weight)` and `Mean(v, weight)`, a row with the weight 0 sends nothing
 data. All clients still receive the result. If all weights are 0, `Sum` returns zeros, and `Mean` is an error. Here, a
 client sends its gradient only if it has changed enough.
 
-For triggered downloads, see the next recipe, and on a graph, `Route` (token_walk.py).
+For triggered downloads, see the next example, and on a graph, `Route` (token_walk.py).
 """
 
 from dataclasses import dataclass

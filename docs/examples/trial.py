@@ -1,4 +1,4 @@
-"""The helper of the recipes. Its problem has 6 nodes with 10 records each, and a model of 4 numbers, or 32 bytes."""
+"""The helper of the examples. Its problem has 6 nodes with 10 records each, and a model of 4 numbers, or 32 bytes."""
 
 import tempfile
 
