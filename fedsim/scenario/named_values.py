@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.components import registry, user_code
 from fedsim.scenario.custom_code import CODE, code_in
-from fedsim.scenario.fingerprint import content
+from fedsim.scenario.fingerprint import Content, content
 from fedsim.scenario.provided_objects import first_values, remember_change
 
 if TYPE_CHECKING:
     from fedsim.api.problem import Problem
     from fedsim.scenario.scenario import Scenario
+
+_read_by_command: dict[tuple[str, Path], Content] = {}
 
 
 def named_code(sections: Any) -> dict[str, str]:
@@ -23,30 +25,35 @@ def named_code(sections: Any) -> dict[str, str]:
     return {key: text for key, text in texts.items() if CODE.fullmatch(text) and not registry.names_object(text)}
 
 
-class _Named:
-    """A named object as one command has first read it."""
-
-    def __init__(self, key: str, text: str, base: Path, outlives: bool, anew: bool) -> None:
-        self._object = registry.find(key, text, base, only_reads=not anew)
-        self._folder, self._outlives = str(base.absolute()), outlives
-        self.first = content(self._object, folder=self._folder, names=True)
-
-    def close(self) -> None:
-        if self._outlives:  # An imported module keeps what runs have changed, such as a counter.
-            remember_change(self.first, content(self._object, folder=self._folder))
+def read_before_building(scenario: Scenario) -> None:
+    """Let a command keep the values of the named code, which building a problem may change."""
+    if user_code.is_pinning():
+        values_of_named_code(scenario)
 
 
 def values_of_named_code(scenario: Scenario, anew: bool = False) -> dict[str, str]:
     """Return the parts `built` of all sections that name code. Their files may be executed `anew`."""
     values = {}
-    known = user_code.at_end_of_command if user_code.is_pinning() and not anew else {}
     for key, text in named_code({**scenario.sections, **scenario.given}).items():
-        module = text.rpartition(":")[0]
+        module, _, name = text.rpartition(":")
         if module in scenario.named_files or user_code.files_of(module, scenario.base):
-            if (text, scenario.base) not in known:
-                known[text, scenario.base] = _Named(key, text, scenario.base, bool(scenario.modules), anew)
-            values |= first_values(f"built {key}.{text.rpartition(':')[2]}", known[text, scenario.base].first)
+            values |= first_values(f"built {key}.{name}", _first_reading(scenario, key, text, anew))
     return values
+
+
+def _first_reading(scenario: Scenario, key: str, text: str, anew: bool) -> Content:
+    """Return the content of a named object, as the present command has first read it."""
+    place = text, scenario.base
+    if place in _read_by_command and not anew:
+        return _read_by_command[place]
+    read = partial(content, registry.find(key, *place, only_reads=not anew), folder=str(scenario.base.absolute()))
+    first = read(names=True)
+    if user_code.is_pinning() and not anew:
+        _read_by_command[place] = first
+        user_code.at_end_of_command.callback(_read_by_command.pop, place)
+        if scenario.modules:  # An imported module keeps what runs have changed, such as a counter.
+            user_code.at_end_of_command.callback(lambda: remember_change(first, read()))
+    return first
 
 
 def record_values_of_result(problem: Problem, section: Any, base: Path) -> None:

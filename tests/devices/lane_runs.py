@@ -1,6 +1,7 @@
 """Runs on the imitated device that count its work. `test_counts.py` calls these functions in a separate process."""
 
 import json
+import logging
 import signal
 import sys
 import types
@@ -17,6 +18,7 @@ far.install()
 
 import fedsim  # noqa: E402
 from fedsim.errors import Stopped  # noqa: E402
+from fedsim.problems.networks import lanes  # noqa: E402
 from fedsim.problems.networks.lane import Recording  # noqa: E402
 from fedsim.runtime import shutdown  # noqa: E402
 from fedsim.runtime.observing import metric_times  # noqa: E402
@@ -29,14 +31,17 @@ config = types.ModuleType("user_config")
 config.scale = 1.0
 
 
-def run(problem, n=3, algorithm=DSGD, horizon=4, engine=None, hook=lambda now: None, metric="consensus", **sections):
+def run(problem, n=3, algorithm=DSGD, horizon=4, engine=None, hook=None, metric="consensus", **sections):
     """Return a run on the device, and the counts of its last round with its observation."""
     seen = []
 
     def progress(_name, now, *_):
         seen.append(far.COUNTS.copy())
-        hook(now)
+        if hook:
+            hook(now)
 
+    if not hook:  # The lanes then take it for the progress bar, and add no check to the counts.
+        progress.__module__ = "fedsim.cli.progress"
     kind = "ring" if algorithm["kind"] in ("decentralized_sgd", "cdproxsgt", "a2cid2") else "server"
     result = fedsim.run(
         topology={"kind": kind, "n": n},
@@ -150,6 +155,180 @@ def changed_variables():
         outcomes[name] = results[0].digest == results[1].digest, far.COUNTS["replays"] > before, way(results[1])
     counted, _ = run(network(normed, step=lambda model, batch: loss_of(model, batch) / next(numbers)))
     return outcomes | {"iterator": way(counted)}
+
+
+def hidden(model, batch):
+    """No search finds a value that a call of a library returns."""
+    return logging.getLogger("scale").level * loss_of(model, batch)
+
+
+def set_hidden(level):
+    logging.getLogger("scale").setLevel(level)
+
+
+def with_and_without_lanes(problem, hook, **options):
+    """Return whether both runs have the same digest and counts, the number of replays, and the way of the second."""
+    results = []
+    for most in (0, 16):
+        set_hidden(1)
+        before = far.COUNTS["replays"]
+        results.append(run(problem, engine={"lanes": most}, hook=hook, **{"horizon": 6} | options)[0])
+    plain, other = ((result.digest, result.facts["totals"]) for result in results)
+    return plain == other, far.COUNTS["replays"] - before, way(results[1])
+
+
+def in_steps(most):
+    set_hidden(1)
+    sections = {"topology": {"kind": "ring", "n": 3}, "algorithm": DSGD, "schedule": {"horizon": 6}}
+    for step in fedsim.steps(
+        **sections, problem=network(normed, step=hidden)(), engine={"device": "cuda", "lanes": most}
+    ):
+        set_hidden(1 + (step.round >= 3))
+    return step.state.x.tolist()
+
+
+def without_hook(**options):
+    """Change the hidden value after round 4. Return the error, the rounds of the run, and those of its checkpoints."""
+    gradient, calls = lanes.Lanes.gradient, count(1)
+
+    def changing(*arguments):
+        set_hidden(1 + ((rounds := next(calls)) > 4))
+        last[:] = [rounds]
+        return gradient(*arguments)
+
+    set_hidden(1)
+    last = []
+    with mock.patch.object(lanes.Lanes, "gradient", changing):
+        try:
+            run(network(normed, step=hidden), horizon=12, **options)
+        except fedsim.RunError as error:
+            status = fedsim.load(error.folder).status
+            resumed = []
+            set_hidden(1)
+            with mock.patch.object(lanes.Lanes, "gradient", gradient):
+                fedsim.resume(
+                    error.folder,
+                    problem=network(normed, step=hidden)(),
+                    progress=lambda _, now, *__: resumed.append(now),
+                )
+            return str(error), status, last[0], resumed[0]
+
+
+def checks():
+    problem = network(normed, step=hidden)
+    outcomes = {
+        "hook": with_and_without_lanes(problem, lambda now: set_hidden(1 + (now >= 3))),
+        "last hook": with_and_without_lanes(problem, lambda now: set_hidden(1 + (now == 6))),
+        "steps": in_steps(0) == in_steps(16),
+        "end": without_hook(),
+        "checkpoint": without_hook(checkpoint={"every": 3}),
+        "before a hook": without_hook(hook=lambda now: None, record={"every": 3, "metrics": ["consensus"]}),
+    }
+    with mock.patch.object(lanes, "REPLAYS_PER_CHECK", 9):
+        outcomes["interval"] = without_hook()
+
+    gradient, noise = lanes.Loop.gradient, count(1)
+
+    def noisy_in_checks(loop, x, numbers, weights, step, nodes, terms=None):
+        return gradient(loop, x, numbers, weights, step, nodes, terms) * (1 + next(noise) * (nodes == [None]))
+
+    with mock.patch.object(lanes.Loop, "gradient", noisy_in_checks):
+        outcomes["unconfirmed"] = with_and_without_lanes(problem, lambda now: None)
+    return outcomes
+
+
+def teachers():
+    def halve(is_in_place):
+        for weights in teacher[0].parameters():
+            weights.mul_(0.5) if is_in_place else setattr(weights, "data", 0.5 * weights.data)
+
+    def problem(changes_teacher=False):
+        torch.manual_seed(1)
+        teacher[:] = [own := nn.Linear(6, 3).double().requires_grad_(False)]
+
+        def step(model, batch):
+            if changes_teacher:
+                own.bias.mul_(0.9)
+            return (model(batch[0]) - own.to(batch[0].device)(batch[0])).square().mean()
+
+        return network(normed, step=step)()
+
+    teacher = []
+    return {
+        "in place": with_and_without_lanes(problem, lambda now: halve(True)),
+        "replaced once": with_and_without_lanes(problem, lambda now: now == 3 and halve(False)),
+        "replaced often": with_and_without_lanes(problem, lambda now: halve(False)),
+        "by the step": with_and_without_lanes(partial(problem, True), None),
+    }
+
+
+class Tagger(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layer = nn.Conv1d(2, 3, 1)
+
+    def forward(self, x, labels):
+        """Without any label, even the gradient is nan."""
+        logits = self.layer(x)
+        loss = nn.functional.cross_entropy(logits, labels, reduction="none")
+        return {"loss": (loss * (labels >= 0) / (labels >= 0).sum()).sum(), "logits": logits}
+
+
+def waiting(model, batch):
+    try:
+        return loss_of(model, batch) / max(1.0, batch[0].sum().item())
+    except RuntimeError as error:  # The imitation has Python lines below `item`, which CUDA has not.
+        raise RuntimeError(str(error)) from None
+
+
+def ordinary():
+    def tagger():
+        torch.manual_seed(0)
+        labels = torch.randint(3, (12, 5))
+        labels[::2], labels[1::4, 3:] = -100, -100
+        return fedsim.Network(Tagger(), (torch.randn(12, 2, 5), labels))
+
+    algorithm = DSGD | {"batch": {"size": 1}, "optimiser": {"kind": "sgd", "momentum": 0.9}}
+    return {
+        "unlabelled": with_and_without_lanes(tagger, None, algorithm=algorithm),
+        "failure": way(run(network(normed, step=waiting))[0]),
+        "line": waiting.__code__.co_firstlineno + 4,
+    }
+
+
+def language_models():
+    import tokenizers
+    import transformers
+
+    def llama():
+        torch.manual_seed(0)
+        sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+        model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=32, **sizes))
+        texts = [
+            {
+                "input_ids": t,
+                "attention_mask": (t < 28).long() | (torch.arange(6) < 2),
+                "labels": t.masked_fill(t >= 28, -100),
+            }
+            for t in torch.randint(32, (24, 6))
+        ]
+        return fedsim.Network(model, texts)
+
+    def classifier():
+        torch.manual_seed(0)
+        words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"pad": 0}, unk_token="pad"))
+        tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="pad")
+        config = transformers.DistilBertConfig(vocab_size=32, dim=16, hidden_dim=16, n_layers=1, n_heads=2)
+        texts = [
+            {"input_ids": t[: 6 - k % 2].tolist(), "label": k % 2} for k, t in enumerate(torch.randint(1, 32, (24, 6)))
+        ]
+        model, collate = (
+            transformers.DistilBertForSequenceClassification(config),
+            transformers.DataCollatorWithPadding(tokenizer),
+        )
+        return fedsim.Network(model, texts, step=lambda model, batch: model(**batch).loss, collate=collate)
+
+    return {problem.__name__: with_and_without_lanes(problem, None) for problem in (llama, classifier)}
 
 
 def ways():

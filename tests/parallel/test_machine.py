@@ -129,6 +129,15 @@ def test_a_run_sets_the_precision_of_a_gpu_and_restores_that_of_its_caller(tf32,
     assert switches() == at_start
 
 
+@pytest.mark.skipif(not hasattr(torch.backends, "_get_fp32_precision_state"), reason="this torch hides the inheritance")
+def test_convolutions_still_inherit_their_precision_after_a_run():
+    """A script may set the precision of all operations later."""
+    with torch_modes("cuda"):
+        pass
+    with torch.backends.flags(fp32_precision="ieee"):
+        assert torch.backends.cudnn.conv.fp32_precision == "ieee"
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("shortcuts", [True, False])
 @pytest.mark.parametrize("mode", [partial(torch.autocast, "cpu", torch.bfloat16), torch.inference_mode])

@@ -47,10 +47,17 @@ def networks():
 
 
 def test_a_network_counts_by_its_architecture_and_its_functions():
-    """Its random initial weights do not count."""
-    hashes = [repr(inputs_of("problem", Provided(network))) for network in networks()]
+    """Its random initial weights are a part of their own."""
+
+    def identity(network):
+        inputs = inputs_of("problem", Provided(network))
+        return inputs.pop("weights problem.model.weights", None), repr(inputs)
+
+    weights, hashes = zip(*map(identity, networks()), strict=True)
     assert len(set(hashes)) == len(hashes)
-    assert repr(inputs_of("problem", Provided(networks()[0]))) == hashes[0]
+    other_weights, same_hash = identity(networks()[0])
+    assert same_hash == hashes[0]
+    assert other_weights != weights[0]
 
 
 class Shifted(fedsim.Problem):

@@ -65,7 +65,8 @@ def frame():
 
 
 def language_model():
-    """The head and the adapters are unseeded. The second start finds the tokens in the cache of `datasets`."""
+    """The second start finds the tokens in the cache of `datasets`."""
+    torch.manual_seed(0)
     tokenizer = transformers.AutoTokenizer.from_pretrained("pretrained")
     texts = datasets.load_from_disk("texts")
     records = texts.map(lambda row: tokenizer(row["text"], truncation=True, max_length=4), remove_columns="text")

@@ -17,6 +17,7 @@ SOURCES_WITH_SILENT_NAMES = {
     "torch/nn/modules/module.py": "_apply _load_from_state_dict",
     "torch/nn/modules/rnn.py": "_flat_weights _flat_weight_refs _update_flat_weights",
     "torch/nn/parallel/distributed.py": "_pre_forward _comm_hooks _ddp_params_and_buffers_to_ignore",
+    "torch/backends/__init__.py": "_get_fp32_precision_state",
     "torch/amp/grad_scaler.py": "_step_supports_amp_scaling",
     "torch/autograd/function.py": "_forward_cls",
     "torch/_dynamo/eval_frame.py": "_orig_mod",

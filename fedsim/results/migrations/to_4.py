@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.results.migrations import corrections_of_3, curves_of_3, recipe_of_3, tables_of_3
+from fedsim.results.migrations import corrections_of_3, curves_of_3, norms_of_3, recipe_of_3, tables_of_3
 
 if TYPE_CHECKING:
     from fedsim.results.migrations import Facts, Files
@@ -33,4 +33,5 @@ def preparation(content: Facts) -> Facts:
 def with_defaults(sections: dict[str, Any], base: Path) -> dict[str, Any]:
     """Return the sections of one run, with the old value of each changed default that they do not set."""
     sections = tables_of_3.with_defaults(sections)
+    sections = norms_of_3.with_defaults(sections)
     return sections
