@@ -12,9 +12,10 @@ from sklearn.linear_model import LinearRegression
 from sklearn.pipeline import make_pipeline
 from support.clinic import patients
 from support.launching import launch, needs_mpi
-from support.runs import prepared_run
+from support.runs import interrupted_run, prepared_run
 
 import fedsim
+from fedsim.results.folder import write_facts
 
 pytestmark = pytest.mark.filterwarnings("ignore:predict. missing cells are filled")
 INPUTS = ["age", "dose"]
@@ -111,6 +112,18 @@ def test_the_terminal_and_predictions_say_that_a_gap_gets_the_middle(capsys):
     fit = LinearRegression().fit(train[INPUTS].fillna(200), train.days)
     with pytest.warns(fedsim.FedsimWarning, match="gets the middle"):
         assert result.predict(train) == pytest.approx(fit.predict(train[INPUTS].fillna(200)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", ["t.csv", "frame"])
+def test_a_run_of_the_previous_format_resumes_with_the_middle(form):
+    train, test = tables()
+    problem = problem_on(train, test, form, ranges=RANGES)
+    run = FIT | {"problem": problem, "algorithm": {"kind": "fedavg", "lr": 0.1}, "record": {"every": 1}}
+    interrupted_run(run, at=1, folder="old")
+    write_facts(Path("old/run.json"), fedsim.load("old").facts | {"format": 3})
+    result = fedsim.resume("old", **{"problem": problem} if form == "frame" else {})
+    assert json.loads((result.folder / "preparation.json").read_text())["filled"]["age"] == 200
 
 
 def test_codes_need_a_known_column_and_a_treatment_of_gaps():

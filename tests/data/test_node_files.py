@@ -114,7 +114,9 @@ def test_codes_are_matched_between_sites(codes, categories, places):
 def test_public_ranges_use_no_statistic():
     """They fill, clip and encode the records of every node."""
     ranges = {"*": [0, 8], "ward": ["west", "south"]}
-    data = problem_of(data={"kind": "csv", "file": "{node}.csv", "label": "y", "ranges": ranges}).data
+    data = problem_of(
+        data={"kind": "csv", "file": "{node}.csv", "label": "y", "ranges": ranges, "gap_fill": "middle"}
+    ).data
     np.testing.assert_allclose(data.features[:, 1], (JOINED.dose.fillna(4) / 4 - 1).clip(-1, 1))
     assert data.features[:, 2:4].sum(axis=0).tolist() == [(JOINED.ward == "west").sum(), 0]
     assert data.statistics == ()

@@ -22,7 +22,9 @@ def ridge(folder, text=TABLE, n=1, partition="round_robin", **keys):
 
 def test_ranges_clip_scale_fill_and_encode(tmp_path):
     """Training and test records have the values of a calculation on paper. Only test targets are not clipped."""
-    problem = ridge(tmp_path, ranges=RANGES, test_file="table.csv", allow=["trained_tests"], bias=True)
+    problem = ridge(
+        tmp_path, ranges=RANGES, test_file="table.csv", allow=["trained_tests"], bias=True, gap_fill="middle"
+    )
     expected = [[-0.5, 0, 1, 0, 1, 0, 1], [0, 1, 0, 0, 0, 0, 1], [1, 0, 0, 0, 0, 1, 1], [0.75, 0, 0, 0, 0, 1, 1]]
     assert problem.data.features.tolist() == problem.data.held_out.features.tolist() == expected
     assert problem.data.labels.tolist() == [-0.5, 1, 0, -1]
@@ -45,7 +47,7 @@ def test_ranges_of_arrays(tmp_path):
     """A star stands for the other features, but not for the target."""
     data = np.array([[1, np.nan], [9, 5]]), np.array([3.5, 8.5]), {"ranges": {"X[0]": [0, 4], "*": [0, 20]}}
     problem = OnArrays({"kind": "ridge", "l2": 0.1, "data": data}).problem(1, 0, tmp_path)
-    assert problem.data.features.tolist() == [[-0.5, 0], [1, -0.5]]
+    assert problem.data.features.tolist() == [[-0.5, -0.5], [1, -0.5]]
     assert problem.data.labels.tolist() == [3.5, 8.5]
 
 

@@ -11,11 +11,12 @@ from dp_accounting.pld import PLDAccountant
 from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.metrics import log_loss
 from support.clinic import RANGES, patients, scenario
-from support.runs import prepared_run
+from support.runs import interrupted_run, prepared_run
 
 import fedsim
 from fedsim.engine.features.guard import Guard
 from fedsim.privacy.standard_units import Units
+from fedsim.privacy.statement import UNCOMPARED_RANKS, statement
 from fedsim.results.folder import write_facts
 from fedsim.tools.audit.audit import audit
 
@@ -196,6 +197,13 @@ def test_a_run_whose_remaining_budget_allows_no_round_fails(monkeypatch):
     with pytest.raises(fedsim.RunError, match=r"remaining budget allows no round.*epsilon = 1 of 1"):
         killed_in_round(0, run, monkeypatch)
     assert fedsim.load("out").status == "failed"
+
+
+@pytest.mark.slow
+def test_one_process_keeps_the_assumption_on_the_ranks_of_the_job_that_it_resumes():
+    interrupted_run(scenario() | {"schedule": {"horizon": 3}, "record": {"every": 1}}, at=1, folder="job")
+    write_facts(Path("job/run.json"), fedsim.load("job").facts | {"uncompared_ranks": True})
+    assert UNCOMPARED_RANKS in statement(fedsim.resume("job").facts)
 
 
 @pytest.mark.slow

@@ -139,7 +139,20 @@ UNCOVERED_KEYS = {  # the keys, the cells of one row, and the step in the error
     "validation": ({"missing": "drop", "validation": 0.25}, {"ill": None}, "the rows that missing: drop removes"),
 }
 # These only say where the cells of each record are, or have their own tests below.
-OTHER_KEYS = {"file", "label", "drop", "features", "test", "inputs", "shape", "given", "dim", "sequence", "allow"}
+OTHER_KEYS = {
+    "file",
+    "label",
+    "drop",
+    "features",
+    "test",
+    "inputs",
+    "shape",
+    "given",
+    "dim",
+    "sequence",
+    "allow",
+    "folder",
+}
 COVERED_PARTITIONS = {
     "iid": {},
     "round_robin": {},

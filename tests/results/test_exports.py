@@ -96,3 +96,18 @@ def test_an_export_runs_no_code_and_files_that_do_not_belong_together_are_errors
     file.unlink()
     with pytest.raises(fedsim.InputError, match=r"no model\.pt\.preparation\.json"):
         fedsim.Predictor("model.pt")
+
+
+def test_an_export_of_the_previous_format_loads():
+    """It lacks the keys of this version, and marks a gap by a number next to the middle."""
+    run = scenario("dp_gd", "module", dtype="float32")
+    rows = patients(9).assign(dose=np.nan)
+    expected = fedsim.run(run, schedule={"horizon": 3}, folder="run").predict_proba(rows)
+    assert cli("export", "run", "model.pt", cwd=Path()).returncode == 0
+    file = Path("model.pt.preparation.json")
+    content = json.loads(file.read_text()) | {"format": 3, "filled": {"dose": 1000 + 3000 * 2.0**-48}}
+    for key in ("missing_values", "marked", "fills_middle", "gap_means"):
+        del content[key]
+    del content["outputs"]["dtype"], content["outputs"]["mixed_precision"]
+    file.write_text(json.dumps(content))
+    pd.testing.assert_frame_equal(fedsim.Predictor("model.pt").predict_proba(rows.assign(dose=">89")), expected)
