@@ -125,7 +125,7 @@ def test_an_error_in_one_variant_leaves_the_others_to_be_played(tmp_path):
 
 def test_settings_that_a_variant_lost_with_the_kind_are_named(tmp_path):
     """If a variant drops keys that both methods have, a note says so, also for a run from its folder."""
-    local = {"epochs": 2, "participants": 3, "optimiser": {"kind": "sgd", "step": 0.05}}
+    local = {"server": {"kind": "sgd", "step": 0.5}, "optimiser": {"kind": "sgd", "step": 0.05}}
     given = {
         "topology": {"kind": "server", "n": 6},
         "problem": {"kind": "logistic", "data": {"kind": "breast_cancer"}, "l2": 0.1},
@@ -133,7 +133,7 @@ def test_settings_that_a_variant_lost_with_the_kind_are_named(tmp_path):
         "schedule": {"horizon": 1},
         "variants": {"one": {}, "two": {"algorithm.kind": "scaffold", "algorithm.optimiser": local["optimiser"]}},
     }
-    note = "scaffold: a new algorithm.kind removes the other keys: epochs, participants. Repeat them in the variant"
+    note = "scaffold: a new algorithm.kind removes the other keys: server. Repeat them in the variant"
     one, two = fedsim.check(given)
     assert note not in one["warnings"]
     assert note in two["warnings"]
