@@ -309,13 +309,13 @@ class Loop:
 
 
 def selections():
-    """Yield each method with all its options, and in the slow tests with each of them, and partial participation."""
+    """Yield each method with all its options, and in the long tests with each of them, and partial participation."""
     for kind in METHODS:
         names = [name for name in OPTIONS if name not in REJECTED.get(kind, ())]
         partly = ["participants"] if "participants" in names else []
         yield pytest.param(kind, names, id=kind)
         for some in ([], *(list(dict.fromkeys([*partly, name])) for name in names)):
-            yield pytest.param(kind, some, id="-".join([kind, "with", *some]), marks=pytest.mark.slow)
+            yield pytest.param(kind, some, id="-".join([kind, "with", *some]), marks=pytest.mark.long)
 
 
 @pytest.mark.parametrize(("kind", "names"), list(selections()))

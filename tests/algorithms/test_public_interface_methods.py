@@ -2,12 +2,14 @@
 
 import ast
 import re
+from itertools import product
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 from support.common_problem import CENTRES, TRUTH, H, player
+from support.covering import covering
 from support.launching import needs_mpi, run_helper
 from support.public_interface_cases import CASES, MIXED, ON_PROCESSES
 
@@ -77,8 +79,11 @@ def interrupt(_run, now, _horizon, _row):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("failures", [{}, {"offline": 0.3}, {"deadline": 8}], ids=str)
-@pytest.mark.parametrize("name", [name for name in CASES if name != "vertical"])
+@pytest.mark.parametrize(
+    ("name", "failures"),
+    covering(product([name for name in CASES if name != "vertical"], [{}, {"offline": 0.3}, {"deadline": 8}])),
+    ids=str,
+)
 def test_runs_on_a_cluster_resume_or_are_rejected(name, failures, tmp_path):
     """The resumed run has the digest and the time of an uninterrupted one in blocks of one row."""
     case, sections = CASES[name], {"cluster": CLUSTER | failures, "schedule": {"horizon": 4}}

@@ -66,15 +66,22 @@ def places():
     return groups
 
 
-@pytest.mark.parametrize("group", ["distinct", pytest.param("repeated", marks=pytest.mark.slow)])
-@pytest.mark.parametrize(("section", "kind"), KINDS, ids="-".join)
-def test_an_unknown_key_is_refused_at_every_level_of_every_component(section, kind, group):
+@pytest.mark.parametrize(
+    ("section", "group"),
+    [
+        *((section, "distinct") for section in dict(KINDS)),
+        *(pytest.param(section, "repeated", marks=pytest.mark.long) for section in ("algorithm", "problem", "robust")),
+    ],
+)
+def test_an_unknown_key_is_refused_at_every_level_of_every_component(section, group):
     """Each place that takes keys names the one it does not know, and lists those that it does."""
-    for path, keys in places()[section, kind][group]:
+    cases = [(kind, *place) for kind in registry.kinds(section) for place in places()[section, kind][group]]
+    assert cases
+    for kind, path, keys in cases:
         with pytest.raises(InputError) as refused:
             build(section, {"kind": kind, **keys})
         texts = [text for at, text in refused.value.mistakes if at == (section, *path)]
-        assert any(text.startswith("unknown key") and "; known: " in text for text in texts)
+        assert any(text.startswith("unknown key") and "; known: " in text for text in texts), (kind, path)
 
 
 @pytest.mark.parametrize("model", registry.kinds("model"))

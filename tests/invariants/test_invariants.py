@@ -175,13 +175,17 @@ WITH_BATCHES = [
 ]
 # These get the whole check with its defaults: eleven nodes, and the search for a proof.
 WITH_DEFAULTS = ("nids", "scaffold")
-# The quick tests check most methods with minibatches only. These stand for their families with exact gradients, too.
+# CI checks most methods with minibatches only. These stand for their families with exact gradients, too.
 ALSO_EXACT = (*WITH_DEFAULTS, "gradient_tracking", "fedavg", "fedbuff", "gossip_sgd", "dadao")
-SLOW_IF_EXACT = {*LONG, *WITH_BATCHES - PLAYED_ON.keys()} - {*ALSO_EXACT}
+MARKS_IF_EXACT = (
+    dict.fromkeys(LONG, pytest.mark.slow)
+    | dict.fromkeys(WITH_BATCHES - PLAYED_ON.keys(), pytest.mark.long)
+    | dict.fromkeys(ALSO_EXACT, ())
+)
 
 
 @pytest.mark.parametrize(
-    "kind", [pytest.param(k, marks=pytest.mark.slow if k in SLOW_IF_EXACT else []) for k in registry.kinds("algorithm")]
+    "kind", [pytest.param(k, marks=MARKS_IF_EXACT.get(k, [])) for k in registry.kinds("algorithm")]
 )
 def test_every_algorithm_keeps_the_laws(kind):
     """Blocks, players, observation, interruption and global generators change no bit of any shipped algorithm."""
@@ -196,14 +200,14 @@ def test_every_algorithm_keeps_the_laws(kind):
             kind,
             way,
             id=f"{kind}-{way.kind}",
-            marks=pytest.mark.slow if (turn + i) % len(WAYS) or kind in PLAYED_ON else [],
+            marks=pytest.mark.long if (turn + i) % len(WAYS) else pytest.mark.slow if kind in PLAYED_ON else [],
         )
         for turn, kind in enumerate(WITH_BATCHES)
         for i, way in enumerate(WAYS)
     ],
 )
 def test_every_algorithm_keeps_the_laws_with_minibatches(kind, sampling):
-    """The same with records drawn for every gradient, by each way of drawing; quick tests take these in turn."""
+    """The same with records drawn for every gradient, by each way of drawing; CI takes these in turn."""
     made = _made(kind).derived(batch=sampling)
     network = build(PROBLEMS["softplus network"], 5, 1, Path()) if isinstance(made, OnValues) else None
     check_laws(made, build(PLAYED_ON[kind], 5, 1, Path()) if kind in PLAYED_ON else network)

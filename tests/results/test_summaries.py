@@ -142,5 +142,5 @@ def test_the_answer_the_table_and_the_page_share_their_level(tmp_path):
     reply, frame = answer(study), fedsim.compare(study)
     page = page_data(reply, None, {})
     assert frame.attrs["goal"] == reply.views[0].level == page["views"][0]["level"]
-    assert "the level" in str(reply)
+    assert f"{frame.attrs['goal']:g}" in str(reply)
     assert "target" not in f"{reply} {frame} {page['levelName']}"

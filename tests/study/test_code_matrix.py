@@ -1,6 +1,6 @@
 """Every kind of custom code is never stale, and works alike in every form. `support/custom_code.py` has the kinds.
 
-CI tries each pair of a kind and a form with one of the events. `make test-long` tries all of them.
+CI tries each kind, each form and each event. `make test-long` tries all of their combinations.
 """
 
 import ast
@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from support.covering import covering
 from support.custom_code import FORMS, KINDS, Project, write_common_files
 
 import fedsim
@@ -213,25 +214,12 @@ def events_of(project):
     return events + (["tuning"] if project.kind.tunes else [])
 
 
-def cells():
-    """Yield each cell, and whether CI has it. Each pair gets the event that CI has seen least often in its form."""
-    seen = []
-    for name in KINDS:
-        for form in FORMS:
-            if (project := Project(name, form)).exists:
-                events = events_of(project)
-                chosen = min(events, key=lambda event: (seen.count((name, event)), seen.count((form, event))))
-                seen += [(name, chosen), (form, chosen)]
-                yield from ((name, form, event, event == chosen) for event in events)
-
-
-CELLS = list(cells())
+PROJECTS = [(name, form, project) for name in KINDS for form in FORMS if (project := Project(name, form)).exists]
+CELLS = covering((name, form, event) for name, form, project in PROJECTS for event in events_of(project))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "form", "event"), [pytest.param(*cell[:3], marks=() if cell[3] else pytest.mark.long) for cell in CELLS]
-)
+@pytest.mark.parametrize(("name", "form", "event"), CELLS)
 def test_custom_code_is_never_stale_and_alike_in_every_form(workplace, tmp_path, monkeypatch, name, form, event):
     """It gives the numbers of `file.py:name`. After an edit, it gives the new ones, or an error."""
     folder, pool = workplace
@@ -283,7 +271,7 @@ def test_a_counter_in_a_module_gets_no_note_on_an_executor(workplace, tmp_path, 
 def test_ci_has_every_kind_form_and_event():
     """Its fixed part of the matrix leaves none out."""
     for axis in range(3):
-        assert {cell[axis] for cell in CELLS if cell[3]} == {cell[axis] for cell in CELLS}
+        assert {cell.values[axis] for cell in CELLS if not cell.marks} == {cell.values[axis] for cell in CELLS}
 
 
 def documented_with_code(text):

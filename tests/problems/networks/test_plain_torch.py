@@ -125,9 +125,12 @@ def compare(case, method, folder, tolerance=1e-10):
 QUICK = ("linear layers", "convolution", "batch norm", "assigned buffer", "unused layer", "auxiliary loss")
 
 
-@pytest.mark.parametrize("method", ["fedavg", pytest.param("dsgd", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[] if name in QUICK else pytest.mark.slow) for name in MODELS]
+    ("name", "method"),
+    [
+        *(pytest.param(name, "fedavg", marks=[] if name in QUICK else pytest.mark.slow) for name in MODELS),
+        *(pytest.param(name, "dsgd", marks=pytest.mark.slow if name in QUICK else pytest.mark.long) for name in MODELS),
+    ],
 )
 def test_a_model_trains_as_in_plain_torch(name, method, tmp_path):
     """Final parameters, buffers, loss and accuracy agree to 1e-10."""
