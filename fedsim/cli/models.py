@@ -39,12 +39,12 @@ def predict(
 ) -> None:
     """Predict a class, or a number in the units of the target, for each raw row. This needs no training data."""
     from fedsim.results.ownership import refuse_as_output
-    from fedsim.results.predictions import Predictor, is_export
+    from fedsim.results.predictions import Predictor
     from fedsim.results.result import load_run
 
     if file.suffix.lower() != ".csv":
         raise InputError(f"{file}: fedsim writes the predictions as CSV. Give a name that ends in .csv")
-    run = None if is_export(folder) else load_run(folder)
+    run = None if folder.is_file() else load_run(folder)
     refuse_as_output(file, [run] if run else [], [rows, folder])
     with _warnings_as_notes():
         n_rows = Predictor(run or folder, _which_model(node, best))._write(rows, file, with_probabilities=proba)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from fedsim.data.preparation import Preparation
 from fedsim.errors import InputError
 from fedsim.privacy.statement import in_plain_words, statement
 from fedsim.report import runs, sources
@@ -65,16 +64,17 @@ def _model(run: Result) -> dict[str, Any]:
     fitted = read_fitted(run.complete_folder)
     if fitted and not fitted.uncovered:
         if coefficients := _by_column(run, fitted):
-            return facts | coefficients | _on_gaps(fitted.preparation)
-        facts |= _on_gaps(fitted.preparation)
+            return facts | coefficients | _on_gaps(fitted)
+        facts |= _on_gaps(fitted)
     from fedsim.results.models import read_vector  # This imports torch.
 
     vector = read_vector(run.complete_folder, "mean").tolist()
     return facts | {f"x[{place}]": number for place, number in enumerate(vector)}
 
 
-def _on_gaps(preparation: Preparation) -> dict[str, Any]:
+def _on_gaps(fitted: Fitted) -> dict[str, Any]:
     """Return the value that a missing number counts as in each column, and the inputs that have no coefficient."""
+    preparation = fitted.preparation
     values = preparation.gap_means
     if preparation.fills_middle and not (values or preparation.gap_features):
         values = {name: preparation.raw_value(name, 0) for name in preparation.ranges}

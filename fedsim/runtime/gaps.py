@@ -34,8 +34,11 @@ def lines_on_gaps(p: Prepared) -> list[str]:
     if records is None:
         return []
     data = records.data
+    ranged = data.preparation.ranges
+    empty = [name for name, (count, total) in data.unusable.items() if count == total and name in ranged]
     names_by_effect = {
-        _effect_on_numbers(p, data): data.preparation.ranges,
+        _effect_on_numbers(p, data): [name for name in ranged if name not in empty],
+        "get the middle of their range, since no training record has a value": empty,
         "have none of the categories": dict(data.one_hot),
         "leave their records without a label. These add no gradient, and are not scored": [data.label],
     }

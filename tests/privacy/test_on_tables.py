@@ -201,7 +201,7 @@ def test_a_run_whose_remaining_budget_allows_no_round_fails(monkeypatch):
 
 @pytest.mark.slow
 def test_one_process_keeps_the_assumption_on_the_ranks_of_the_job_that_it_resumes():
-    interrupted_run(scenario() | {"schedule": {"horizon": 3}, "record": {"every": 1}}, at=1, folder="job")
+    interrupted_run(scenario() | {"schedule": {"horizon": 9}, "record": {"every": 1}}, at=3, folder="job")
     write_facts(Path("job/run.json"), fedsim.load("job").facts | {"uncompared_ranks": True})
     assert UNCOMPARED_RANKS in statement(fedsim.resume("job").facts)
 
