@@ -10,7 +10,7 @@ import pyarrow
 from numpy.typing import NDArray
 
 from fedsim.data.ranges import OTHER_COLUMNS
-from fedsim.data.readers.categories import levels_of
+from fedsim.data.readers.categories import has_plain_objects, levels_of
 from fedsim.data.readers.csv_table import cleaned_text, number_with_own_mark
 from fedsim.data.secret import are_secret
 from fedsim.data.sparse_features import dense_matrix, is_sparse
@@ -68,7 +68,7 @@ def _is_code(cells: NDArray[Any], codes: Sequence[float | str]) -> NDArray[np.bo
     numbers = {number for text in texts if (number := number_with_own_mark(text)) is not None}
     # A file may have stored a code such as -99.9 in single precision.
     numbers |= {float(np.float32(number)) for number in numbers if abs(number) < 1e30 and not number.is_integer()}
-    if cells.dtype.kind != "O":
+    if not has_plain_objects(cells):
         return np.isin(cells, [*numbers]) if cells.dtype.kind in "fiu" else np.zeros(len(cells), bool)
     levels, places = levels_of(cells)
     are_codes = [level.strip() in texts or number_with_own_mark(level.strip()) in numbers for level in levels]

@@ -10,7 +10,7 @@ import torch
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LinearRegression
 from sklearn.pipeline import make_pipeline
-from support.clinic import patients
+from support.clinic import PRIVACY, patients
 from support.launching import launch, needs_mpi
 from support.runs import interrupted_run, prepared_run
 
@@ -131,6 +131,13 @@ def test_codes_need_a_known_column_and_a_treatment_of_gaps():
     for codes, words in [({"agee": [-999]}, "no column 'agee'"), ([-999], "'age' has 20 missing.*missing: mean")]:
         with pytest.raises(fedsim.InputError, match=words):
             prepared_run(FIT | {"problem": problem_on(train, test, "t.csv", missing_values=codes)})
+
+
+def test_a_column_of_lists_keeps_its_error():
+    frame = pd.DataFrame({"doses": [[1], [2, 3]] * 9})
+    problem = {"kind": "logistic", "data": (frame, np.arange(18) % 2, {"missing_values": [9]})}
+    with pytest.raises(fedsim.InputError, match="inputs are numbers or text"):
+        prepared_run(FIT | {"problem": problem, "algorithm": {"kind": "dp_gd"}, "privacy": PRIVACY})
 
 
 def test_codes_apply_to_categories_and_labels():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from numbers import Real
 from typing import Any
 
 import numpy as np
@@ -231,6 +232,11 @@ def _refuse_other_than_text(key: str, values: NDArray[Any], name: str, remedy: s
     advice = "Save the file as text in UTF-8 (in Excel: CSV UTF-8)" if content == "bytes" else remedy
     error = InputError(f"data {name!r}: column {key!r} contains {content}, but inputs are numbers or text. {advice}")
     raise error.with_remedy({DROP: [key]} if values.dtype.kind == "M" else {})
+
+
+def has_plain_objects(values: NDArray[Any]) -> bool:
+    """Return whether a column has objects that are all text, numbers or missing, and none such as lists or bytes."""
+    return values.dtype.kind == "O" and all(issubclass(kind, str | Real | None) for kind in set(map(type, values.flat)))
 
 
 def _non_text_content(values: NDArray[Any]) -> str | np.dtype[Any] | None:
