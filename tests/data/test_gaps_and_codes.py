@@ -133,11 +133,14 @@ def test_codes_need_a_known_column_and_a_treatment_of_gaps():
             prepared_run(FIT | {"problem": problem_on(train, test, "t.csv", missing_values=codes)})
 
 
-def test_a_column_of_lists_keeps_its_error():
-    frame = pd.DataFrame({"doses": [[1], [2, 3]] * 9})
-    problem = {"kind": "logistic", "data": (frame, np.arange(18) % 2, {"missing_values": [9]})}
+@pytest.mark.parametrize(("file", "privacy"), [("t.parquet", PRIVACY), ("t.json", None)])
+def test_a_column_of_lists_keeps_its_error(file, privacy):
+    frame = pd.DataFrame({"doses": [[1], [2, 3]] * 9, "ill": [0, 1] * 9})
+    frame.to_parquet("t.parquet")
+    frame.to_json("t.json", orient="records")
+    problem = {"kind": "logistic", "data": {"file": file, "label": "ill", "missing_values": [9]}}
     with pytest.raises(fedsim.InputError, match="inputs are numbers or text"):
-        prepared_run(FIT | {"problem": problem, "algorithm": {"kind": "dp_gd"}, "privacy": PRIVACY})
+        prepared_run(FIT | {"problem": problem, "algorithm": {"kind": "dp_gd"}, "privacy": privacy})
 
 
 def test_codes_apply_to_categories_and_labels():

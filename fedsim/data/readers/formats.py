@@ -18,7 +18,7 @@ import pyarrow.json
 from numpy.typing import NDArray
 
 from fedsim.data.readers.arff import arff_columns
-from fedsim.data.readers.arrow import arrow_columns, as_text_if_mixed, frame_columns, is_saved_index
+from fedsim.data.readers.arrow import arrow_columns, frame_columns, is_saved_index, with_words_among_numbers
 from fedsim.data.readers.columns import column_by_column, with_text_as_objects
 from fedsim.data.readers.csv_layout import Request, Schema
 from fedsim.data.readers.csv_table import csv_columns
@@ -234,7 +234,7 @@ def _of_json(path: Path, where: str, lines: bool) -> Columns:
     with opened(path, where) as file:
         try:
             if not lines:
-                return frame_columns(_frame_of_json(parsed_json(file.read(), where)).apply(as_text_if_mixed))
+                return frame_columns(with_words_among_numbers(_frame_of_json(parsed_json(file.read(), where))))
             for number, line in enumerate(file, start=1):  # pyarrow would crash.
                 refuse_deep_json(line, where, number)
             file.seek(0)
@@ -244,7 +244,7 @@ def _of_json(path: Path, where: str, lines: bool) -> Columns:
                 with suppress(pyarrow.ArrowInvalid):
                     return arrow_columns(pyarrow.json.read_json(pyarrow.BufferReader(content)))
             records = [dict(json.loads(line).items()) for line in content.splitlines() if line.strip()]
-            return frame_columns(_frame_of_json(records).apply(as_text_if_mixed))
+            return frame_columns(with_words_among_numbers(_frame_of_json(records)))
         except InputError, MemoryError:
             raise
         except (pyarrow.ArrowException, ValueError, TypeError, AttributeError) as error:
