@@ -1,6 +1,7 @@
 """Tuned studies against NumPy scripts with the same cells: `python -m benchmarks.tuned_studies [NAME ...]`.
 
-The names are those of `ALL`. Times are CPU seconds with workers, and without the imports of this process.
+The names are those of `ALL`. Times are CPU seconds with workers. The studies with minibatches are whole commands. The
+others leave out the imports.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import contextlib
 import io
 import os
 import resource
+import subprocess
 import sys
 import tempfile
 import time
@@ -21,12 +23,57 @@ from typing import Any
 os.environ["OMP_NUM_THREADS"] = "1"  # NumPy reads it when it is imported.
 
 import numpy as np
+from sklearn.datasets import load_digits
 
 import fedsim
-from benchmarks import plain_studies
+from benchmarks import plain_minibatches, plain_studies
 
 RING = {"kind": "ring", "n": 8}
 CANCER = {"kind": "logistic", "l2": 0.1, "data": {"kind": "breast_cancer", "normalise": "columns"}}
+
+MOMENTUM = """
+from dataclasses import dataclass
+import fedsim
+
+@dataclass
+class State:
+    x: fedsim.Rows
+    m: fedsim.Rows
+
+@dataclass(frozen=True)
+class Momentum(fedsim.SyncAlgorithm):
+    eta: fedsim.StepSize
+    batch: fedsim.Sampling
+
+    async def start(self, x0, f, rng):
+        return State(x0, 0 * x0)
+
+    async def round(self, s, k, f, rng):
+        m = 0.9 * s.m + 0.1 * f.gradient(s.x, self.batch, rng)
+        return State(await fedsim.Mix(s.x - self.eta * m), m)
+"""
+MINIBATCHES = """
+topology: {kind: ring, n: 32}
+problem: {kind: logistic, l2: 1.0e-3, data: {kind: npz, file: records.npz}}
+algorithm: {kind: "momentum.py:Momentum", batch: {size: 16}}
+baselines: [decentralized_sgd, gradient_tracking, exact_diffusion, dproxsgt]
+select: {metric: loss, trials: 8}
+schedule: {horizon: 300}
+seeds: 3
+"""
+FEDERATED = """
+topology: {kind: server, n: 40}
+problem:
+  kind: module
+  hidden: [32]
+  data: {kind: digits, normalise: columns, held_out: 0.2}
+  partition: {kind: dirichlet, alpha: 0.5}
+algorithm: {local_steps: 5, batch: {size: 10}, participants: 10}
+baselines: [fedavg, scaffold]
+select: {metric: loss, trials: 12}
+schedule: {horizon: 50}
+seeds: 3
+"""
 
 
 @dataclass
@@ -126,7 +173,48 @@ def against_numpy(study: Callable[..., Any], repeats: int, folder: Path) -> None
     report(f"{study.__name__}, against NumPy", ours, theirs / repeats)
 
 
+def command_against_numpy(name: str, scenario: str, plain: Callable[..., Any], X: Any, y: Any, folder: Path) -> None:
+    """Compare a whole command with a plain loop over the runs that the command has chosen."""
+    (folder / "study.yaml").write_text(scenario, encoding="utf-8")
+    words = [sys.executable, "-m", "fedsim", "run", "study.yaml", "--folder"]
+    run = partial(subprocess.run, cwd=folder, check=True, capture_output=True)
+    run([*words, "warm", "select.trials=1", "schedule.horizon=2", "seeds=1"])
+    ours, _ = cpu_seconds(lambda: run([*words, "study"]))
+
+    study: Any = fedsim.load(folder / "study")
+    runs = [
+        plain_minibatches.Run(each.facts["of"], each.facts["cell"], each.facts["seed"], int(rounds), is_trial)
+        for is_trial, part in ((True, study.tuning), (False, study))
+        for each in part.runs
+        if len(each.metrics) and (rounds := each.last("round"))
+    ]
+    with np.errstate(all="ignore"):
+        theirs, _ = cpu_seconds(lambda: plain(runs, X, y))
+    report(f"{name}, {len(runs)} runs, against NumPy", ours, theirs)
+
+
+def minibatches(folder: Path) -> None:
+    """Tune a custom method and four baselines on records with the shape of a9a: 14 categorical columns."""
+    rng = np.random.default_rng(0)
+    sizes = 5, 8, 5, 16, 5, 7, 14, 6, 5, 2, 2, 2, 5, 41
+    X = np.hstack([np.eye(size)[rng.choice(size, 32561, p=rng.dirichlet(np.ones(size)))] for size in sizes])
+    z = 0.7 * X @ rng.normal(size=X.shape[1])
+    y = 1 * (z + rng.logistic(size=len(z)) > np.quantile(z, 0.7))
+    np.savez_compressed(folder / "records.npz", X=X.astype(np.float32), y=y)
+    (folder / "momentum.py").write_text(MOMENTUM, encoding="utf-8")
+    command_against_numpy("minibatches", MINIBATCHES, plain_minibatches.on_ring, X, y, folder)
+
+
+def federated(folder: Path) -> None:
+    """Tune FedAvg and SCAFFOLD for a perceptron, with 10 of 40 clients in a round."""
+    X, y = (np.asarray(part) for part in load_digits(return_X_y=True))
+    X = (X - X.mean(0)) / X.std(0).clip(1e-9)
+    command_against_numpy("federated", FEDERATED, plain_minibatches.with_server, X, y, folder)
+
+
 ALL = {
+    "minibatches": minibatches,
+    "federated": federated,
     "custom": partial(against_numpy, custom, 5),
     "suite": partial(against_numpy, suite, 5),
     "paper": partial(against_numpy, paper, 1),

@@ -145,6 +145,13 @@ OPTIONS = {
 }
 
 
+@pytest.mark.parametrize(("shape", "stays_sparse"), [((50_000, 1000), True), ((32_561, 123), False)])
+def test_narrow_features_only_become_dense_if_that_form_is_small(monkeypatch, shape, stays_sparse):
+    monkeypatch.undo()
+    features = sparse.random_array(shape, density=0.003, rng=0)
+    assert sparse.issparse(sparse_features.as_csr_or_dense(features)) == stays_sparse
+
+
 @pytest.mark.parametrize("name", OPTIONS)
 def test_other_formats_and_the_options_of_dense_features_work(name, tmp_path):
     """The digests equal those of an array."""

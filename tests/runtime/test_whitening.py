@@ -131,6 +131,13 @@ def test_a_wide_sparse_table_is_only_whitened_if_its_condition_number_pays_for_i
         assert bool(prepared_run(scenario(problem)).whitened) == is_whitened
 
 
+def test_a_whitening_that_cannot_pay_is_rejected_before_any_work_for_the_nodes(monkeypatch):
+    features = scipy.sparse.random_array((3000, 400), density=0.01, rng=0, format="csr")
+    problem = {"kind": "logistic", "l2": 0.01, "data": (features, np.arange(3000) % 2)}
+    monkeypatch.setattr("fedsim.runtime.whitening.Whitened", lambda *_: pytest.fail("the nodes were whitened"))
+    assert not prepared_run(scenario(problem)).whitened
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["dadao", "cdproxsgt"])
 def test_a_resumed_run_keeps_its_coordinates(method):
