@@ -19,7 +19,7 @@ from enum import Enum
 from functools import lru_cache, partial, reduce
 from pathlib import PurePath
 from types import CodeType, FunctionType, MemberDescriptorType, ModuleType, SimpleNamespace
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, cast
 
 import numpy as np
 
@@ -119,10 +119,10 @@ def _read_of_import(statement: _Import, variable: str, steps: Sequence[Step], pa
         is_of_user = _is_user_package(name.partition(".")[0])
         if is_of_user or name in sys.modules or "()" not in dict(steps):
             module = __import__(name, fromlist=statement.names or ())
-            path = [(".", key) for key in statement.attributes]
+            path: list[Step] = [(".", key) for key in statement.attributes]
             if is_of_user:
                 return _read("imported", variable, partial(_at, module, path), steps)
-            read = _read("imported", name, lambda: module, (*path, *steps))
+            read = _read("imported", module.__name__, lambda: module, (*path, *steps))
             if read.value is not module:
                 return read
     return Read(variable, None, lambda: None, "imported")
@@ -176,7 +176,7 @@ def _end_in_library(value: Any, steps: Sequence[Step]) -> tuple[Any, int]:
         elif kind == ".":
             value = getattr(value, key)
         elif isinstance(value, Sequence) or (hasattr(type(value), "keys") and key in value):
-            value = value[key]
+            value = cast(Any, value)[key]
         else:
             return value, place
     return value, len(steps)
@@ -205,7 +205,7 @@ def _plain(value: Any) -> Any:
     is_setting = value is not os.environ and value is not sys.path and not hasattr(type(value), "__array__")
     if is_setting and isinstance(value, Sequence) and len(value) <= _MOST_ITEMS:
         return [*map(_plain, value)]
-    if is_setting and hasattr(type(value), "keys") and len(keys := [*value.keys()]) <= _MOST_ITEMS:
+    if is_setting and hasattr(type(value), "keys") and len(keys := [*cast(Any, value).keys()]) <= _MOST_ITEMS:
         return {key: _plain(value[key]) for key in keys}
     raise TypeError(type(value))
 
