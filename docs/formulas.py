@@ -351,6 +351,10 @@ v &\leftarrow \beta v + \nabla f_i(u_i), \quad u_i \leftarrow u_i - \eta v \quad
 x^+ &= W u
 \end{aligned}"""
     ],
+    "fedsam": [
+        r"""g = \nabla f_i(x_i), \quad
+x_i^+ = \mathrm{step}\Big(x_i, \nabla f_i\big(x_i + \rho \frac{g}{\Vert g \Vert}\big)\Big)""",
+    ],
     "feddyn": [
         r"""\begin{aligned}
 x_i &: \text{ local steps on } f_i(u) - \langle l_i, u \rangle + \tfrac\alpha2 \|u - x\|^2, \quad

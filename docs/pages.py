@@ -1,4 +1,4 @@
-"""Write the generated pages: docs/algorithms/ has one for each algorithm, and docs/reference/ lists keys and columns.
+"""Write the generated pages: docs/algorithms/ has the algorithms, docs/reference/ the keys, and docs/api/ the names.
 
 `python docs/pages.py` writes the pages, and a test checks that they are current.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from algorithm_pages import common_page, index, page
+from api_page import api_page
 from reference_pages import references
 from suite_page import pages as suite_pages
 
@@ -18,7 +19,7 @@ DOCS = Path(__file__).parent
 
 def pages() -> dict[Path, str]:
     """Return the text of every generated page by its file."""
-    texts = {"algorithms/README": index(), "reference/algorithm-keys": common_page()}
+    texts = {"algorithms/README": index(), "reference/algorithm-keys": common_page(), "api/README": api_page()}
     texts |= {f"suite/{name}": text for name, text in suite_pages().items()}
     texts |= {f"algorithms/{kind}": page(kind) for kind in registry.kinds("algorithm")}
     texts |= {f"reference/{name}": text for name, text in references().items()}

@@ -167,7 +167,7 @@ def test_generated_pages_are_current(monkeypatch):
     for file, text in texts.items():
         assert file.read_text() == text, file
     generated = {file for folder in ("algorithms", "reference", "suite") for file in (DOCS / folder).glob("*.md")}
-    assert {*texts} == generated - {*WRITTEN}
+    assert {*texts} == generated - {*WRITTEN} | {DOCS / "api" / "README.md"}
 
 
 def faulty_rows(text):
@@ -204,5 +204,5 @@ def test_the_api_page_lists_every_public_name():
     """No name in `fedsim.__all__` is missing from the page of the Python interface."""
     import fedsim
 
-    listed = re.findall(r"^   (\w+)$", (DOCS / "api" / "README.md").read_text(), re.M)
+    listed = re.findall(r"^### `fedsim\.(\w+)`$", (DOCS / "api" / "README.md").read_text(), re.M)
     assert {*fedsim.__all__} - {*listed} == {"__version__"}

@@ -40,6 +40,16 @@ def test_this_file_knows_the_scenarios_of_the_readme():
 
 
 @pytest.mark.slow
+def test_the_example_gets_the_rivals_of_the_headline(tmp_path):
+    """The plan also counts the custom method."""
+    for text, name in re.findall(r"```\w+\n(# file: (\S+)\n.*?)```", README, re.DOTALL):
+        (tmp_path / name).write_text(text)
+    done = cli("check", "compare.yaml", "baselines=all", cwd=tmp_path)
+    n_rivals = int(re.search(r"tune (\d+) variants", done.stdout + done.stderr)[1]) - 1
+    assert quoted(r"with (\d+) tuned rivals") == quoted(r"tunes all (\d+) methods") == [n_rivals]
+
+
+@pytest.mark.slow
 @pytest.mark.long
 def test_the_first_examples_print_what_the_readme_shows(tmp_path):
     """These are the table of `compare.yaml`, and the comment in the script. The custom loss runs, too."""
