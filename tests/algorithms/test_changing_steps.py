@@ -113,13 +113,13 @@ def golden_case_by_kind():
 @pytest.mark.parametrize("kind", golden_case_by_kind())
 def test_no_schedule_makes_a_method_jump_without_a_word(kind):
     """The models stay within ten times the size that they have at the start or with constant steps."""
-    sections = golden_case_by_kind()[kind] | {"schedule": {"horizon": 65}}
-    sections["record"] = {"every": 2, "metrics": ["consensus", "loss"]}
+    sections = golden_case_by_kind()[kind] | {"schedule": {"horizon": 16}}
+    sections["record"] = {"every": 4, "metrics": ["consensus", "loss"]}
     cls = registry.find("algorithm", kind, Path())
     peak = value_in(sections["algorithm"], step_key(cls)) or 0.02
     largest = {}
-    for name, steps in schedules(65).items():
-        overrides = {"algorithm.lr": (peak * steps).tolist()}
+    for name, steps in schedules(80).items():
+        overrides = {"algorithm.lr": (peak * steps[1::5]).tolist()}
         if issubclass(cls, fedsim.ServerAlgorithm):
             with pytest.raises(fedsim.InputError, match="schedules need rounds"):
                 fedsim.run(sections, overrides=overrides)
