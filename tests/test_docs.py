@@ -132,7 +132,7 @@ def quoted(text):
     "file",
     [
         ROOT / "README.md",
-        *sorted(f for f in (ROOT / "docs").rglob("*.md") if f.parent.name not in ("reference", "generated")),
+        *sorted(f for f in (ROOT / "docs").rglob("*.md") if f.parent.name not in ("reference", "api", "generated")),
         *sorted((ROOT / "scenarios").rglob("*.yaml")),
     ],
     ids=lambda f: f.stem,

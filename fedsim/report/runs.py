@@ -13,7 +13,7 @@ from fedsim.results.comparison.grouping import dotted_items
 from fedsim.results.ending import OUTCOMES
 from fedsim.results.labels import published_name
 from fedsim.results.result_line import state_of, whitening_text
-from fedsim.scenario.written_lengths import as_written
+from fedsim.results.written_lengths import as_written
 
 if TYPE_CHECKING:
     from fedsim.results.facts import ProblemFacts
