@@ -1,5 +1,6 @@
 """Every method that takes a schedule survives one, or says before its run that it may not."""
 
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -111,7 +112,7 @@ def golden_case_by_kind():
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("kind", golden_case_by_kind())
-def test_no_schedule_makes_a_method_jump_without_a_word(kind):
+def test_no_schedule_makes_a_method_jump_without_a_word(kind, capsys):
     """The models stay within ten times the size that they have at the start or with constant steps."""
     sections = golden_case_by_kind()[kind] | {"schedule": {"horizon": 16}}
     sections["record"] = {"every": 4, "metrics": ["consensus", "loss"]}
@@ -124,9 +125,10 @@ def test_no_schedule_makes_a_method_jump_without_a_word(kind):
             with pytest.raises(fedsim.InputError, match="schedules need rounds"):
                 fedsim.run(sections, overrides=overrides)
             continue
-        result = fedsim.run(sections, overrides=overrides)
-        largest[name] = result.metrics[["consensus", "loss"]].abs().max().sum()
-        is_announced = any("rises steeply" in note for note in result.facts["notes"])
+        largest[name] = np.inf
+        with suppress(fedsim.Diverged):
+            largest[name] = fedsim.run(sections, overrides=overrides).metrics[["consensus", "loss"]].abs().max().sum()
+        is_announced = "rises steeply" in capsys.readouterr().err
         assert is_announced == (cls._magnifies_rises and name in ("warm-up", "restarts")), name
         assert is_announced or largest[name] < 10 * largest["constant"], name
 
