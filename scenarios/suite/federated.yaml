@@ -22,6 +22,7 @@ baselines:
   tuned:
     fedavg: {algorithm.optimiser.step: 2.26, algorithm.optimiser.step.decay: none}
     fedprox: {algorithm.optimiser.step: 1.6, algorithm.gamma: 0.0, algorithm.optimiser.step.decay: none}
+    fedsam: {algorithm.optimiser.step: 1.6, algorithm.rho: 0.0, algorithm.optimiser.step.decay: none}
     scaffold: {algorithm.optimiser.step: 1.18, algorithm.option: 2, algorithm.optimiser.step.decay: none}
     fednova: {algorithm.optimiser.step: 2.26, algorithm.optimiser.step.decay: none}
     feddyn: {algorithm.optimiser.step: 0.6, algorithm.alpha: 0.0704, algorithm.optimiser.step.decay: none}
