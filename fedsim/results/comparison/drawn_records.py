@@ -32,4 +32,4 @@ def drawn_epochs(readings: Sequence[Reading]) -> float:
         for run, row, _, _ in readings
         if row is not None and "samples_per_epoch" in run.facts
     ]
-    return (counts and median(counts)) or math.nan
+    return median(counts) if counts and median(counts) else math.nan
