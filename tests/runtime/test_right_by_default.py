@@ -152,10 +152,20 @@ def test_all_gossip_gets_optimal_rates_if_dadao_is_a_baseline(changes, expected)
         assert (run.rates or {}).get("kind") == (None if run.variant == "nids" else expected)
 
 
-def test_a_share_of_participants_is_an_error():
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        ["algorithm.participants=1.0"],
+        ["sweep={algorithm.participants: [0.5, 1.0]}"],
+        ["algorithm.kind=mine.py:Mine", "algorithm.participants=1.0"],
+    ],
+)
+def test_a_share_of_all_participants_is_an_error(overrides, tmp_path, monkeypatch):
     """1.0 would be a single client."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "mine.py").write_text("from fedsim.algorithms.fedavg import FedAvg\nclass Mine(FedAvg): pass")
     with pytest.raises(fedsim.InputError, match=r"algorithm.participants: got 1.0"):
-        load_study(TOO_FAST, overrides=["algorithm.participants=1.0"])
+        load_study(TOO_FAST, overrides=overrides)
 
 
 def test_a_custom_problem_confirms_its_equal_weights_for_federated_averaging():
