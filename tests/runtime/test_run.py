@@ -211,4 +211,4 @@ def test_tokens_are_the_positions_of_all_processed_sequences(tmp_path):
         folder=tmp_path / "run",
     )
     assert result.has("tokens")
-    assert result.metrics.tokens.tolist() == [5 * 2 * 2 * k for k in range(4)]
+    assert result.column("tokens").tolist() == [5 * 2 * 2 * k for k in range(4)]

@@ -272,7 +272,7 @@ def test_counts_can_be_per_node(tmp_path):
     found = study(tmp_path, [("A", 0, [9, 5, 1], node), ("B", 0, [9, 7, 6], node)])
     (svg,) = found.plot(against="gradients_per_node", out=tmp_path / "a.svg")
     assert "gradients per node" in words(svg)
-    assert found.runs[0].metrics["gradients_per_node"].tolist() == [0, 0.25, 0.5]
+    assert found.runs[0].column("gradients_per_node").tolist() == [0, 0.25, 0.5]
     assert found.compare(at=("gradients_per_node", 0.25))["loss"].tolist() == [5, 7]
     with pytest.raises(InputError, match="steps_per_node"):
         found.plot(against="steps_per_node")
