@@ -28,6 +28,7 @@ def blocked_swift(tmp_path, monkeypatch):
     return runpy.run_path(str(EXAMPLE))["BlockedSwift"]
 
 
+@pytest.mark.long
 def test_it_follows_swift_and_converges_with_a_fraction_of_the_bytes(blocked_swift):
     """The nodes start at different points. With all entries, only the first wakes differ from those of SWIFT."""
     methods = {"kind": "swift", "eta": 0.01}, blocked_swift(0.01, TopK(k=20)), blocked_swift(0.01, TopK(k=5))

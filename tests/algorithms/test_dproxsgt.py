@@ -283,7 +283,7 @@ def test_zeros_are_exact_before_mixing():
     assert [seen[t].tolist() for t in (20, 60, 200)] == [[3] * 5] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_too_bold_compression_is_reported_as_divergence():
     """Top-1 with gamma = 1 overflows: the run says so and gives no NaN."""
     from fedsim.errors import Diverged

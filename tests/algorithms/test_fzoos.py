@@ -391,7 +391,7 @@ def test_raised_noise_is_in_the_record():
     assert play("fzoos", p, 1, **SMALL).state_metrics()["noise_raised"] == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_small_heterogeneous_quadratics_are_solved():
     """d = 10, C = 5: F < 0.2 after 5 rounds, < 0.03 after 10, with noise of 0.01 F < 0.2 after 5."""
     found, _ = losses(problem(dim=10, seed=1234), 10, features=1000)

@@ -221,7 +221,7 @@ def test_the_advice_on_the_period_allows_for_the_noise_of_the_workers(privacy, v
     assert other["kappa T"] == pytest.approx(central["kappa T"] * variance)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_notes_on_unused_edges_agree_with_the_messages_of_every_method():
     """Before its run on a graph, a built-in method has a note exactly if all its bytes then go to or from a server."""
     noted = set()

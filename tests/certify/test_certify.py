@@ -300,7 +300,7 @@ def test_what_differs_between_rounds_or_nodes_is_refused(sections, why):
         read(prepared_run(scenario))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_proof_may_need_the_past():
     """K-GT with five local steps is proved at a step of the order that its paper names, K eta = 1 / (2 L)."""
     assert float(case("k_gt", eta=0.01, span=(0, 0.8)).speed(digits=2)) == pytest.approx(0.049, abs=1e-3)

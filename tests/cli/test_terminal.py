@@ -118,7 +118,7 @@ def test_a_sweep_shows_its_best_cell_so_far(tmp_path, capsys):
     assert f"fedsim watch {tmp_path}" in text
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_graph_is_drawn_for_chosen_times_and_as_a_film(study, tmp_path):
     """Each panel names its time. The film has a picture for each frame."""
     drawing = fedsim.plot_graph(study, at=[1, 2.5], variants=["degree"] * 2, out=tmp_path / "graph", width="text")

@@ -117,7 +117,7 @@ def folder(tmp_path):
     return tmp_path
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:.*raised ValueError")
 def test_draws_of_users_functions_follow_the_seed(folder):
     """Clients, participants, augmentations, losses and black boxes: one seed gives one digest and the same metrics."""

@@ -33,7 +33,7 @@ collectives.end(None)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_rows_of_any_type_are_sent_between_devices(tmp_path):
     """They arrive unchanged, also from a column and into a part of a tensor, although NCCL refuses their type."""
     (tmp_path / "rank.py").write_text(RANK)

@@ -26,7 +26,7 @@ collectives.end(None)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_rank_that_waits_for_a_transfer_between_devices_is_not_stuck(tmp_path):
     """Its neighbour makes progress, but starts the transfer only after more than twice the timeout."""
     (tmp_path / "rank.py").write_text(RANK)

@@ -65,7 +65,7 @@ FEW_NETWORKS = ("lanes-unequal", "lanes-dataset", "loop-counter", "loop-torch-dr
 OTHER_NETWORKS = sorted(LANE_CASES.keys() - {*FEW_NETWORKS, "lanes-bfloat16"})
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("names", [FEW_NETWORKS, pytest.param(OTHER_NETWORKS, marks=pytest.mark.long)])
 def test_a_network_has_one_digest_for_any_number_of_lanes(names, tmp_path):
@@ -81,7 +81,7 @@ def test_a_hostile_record_moves_no_sum_of_a_shared_pass_beyond_its_sensitivity(t
     assert {name: results[name] for name in GUARD_CASES if results[name]} == {}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_three_processes_follow_the_rules_of_nccl(tmp_path):
     """Their results equal those on the CPU, and a process that waits for a slow one is not taken for stuck."""
     launcher = "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", 3

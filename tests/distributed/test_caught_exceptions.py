@@ -67,6 +67,7 @@ def job(kind, folder, argument):
     return subprocess.run(line, cwd=folder, capture_output=True, text=True, timeout=100, env=os.environ)
 
 
+@pytest.mark.long
 def test_a_job_continues_after_exceptions_that_all_ranks_get(kind, tmp_path):
     """The ImportError of rank 0, which solves for the weights alone, reaches the other rank, too."""
     done = job(kind, tmp_path, "together")
@@ -77,6 +78,7 @@ def test_a_job_continues_after_exceptions_that_all_ranks_get(kind, tmp_path):
         assert (tmp_path / f"after {rank}").read_text() == (tmp_path / "before 0").read_text()
 
 
+@pytest.mark.long
 def test_a_job_ends_if_one_rank_catches_an_exception_alone(kind, tmp_path):
     """The message has the rank and its exception, and no later run starts."""
     done = job(kind, tmp_path, "alone")

@@ -92,6 +92,7 @@ def test_an_exchange_takes_one_delay(rank, sections, delays):
     assert delays_of_round(rank, sections) == delays
 
 
+@pytest.mark.long
 def test_an_exchange_on_poisson_clocks_takes_one_delay(rank):
     """The exchanges of two nodes follow each other. Only the first one waits for a notice."""
 

@@ -27,7 +27,7 @@ def test_events_resume_on_another_number_of_processes(tmp_path, name, first, sec
 
 
 @needs_mpi
-@pytest.mark.slow
+@pytest.mark.long
 def test_divergence_is_found_at_the_same_event_by_every_number_of_processes(tmp_path):
     """A step size far too large ends the run with one message that names the event, wherever its node is."""
     wrong = {k: v for k, v in EVENTS.items() if k != "variants"} | {

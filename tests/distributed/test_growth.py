@@ -222,7 +222,7 @@ def test_a_meeting_only_completes_the_rows_before_a_divergence(monkeypatch, tmp_
 FIVE_METHODS = ["dadao", "cdproxsgt", "fzoos", "diff2", "balancing"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("size", "cases"),
     [

@@ -291,7 +291,7 @@ def test_slurm_scripts_say_what_slurm_needs_to_know():
     assert "--signal=B:TERM@120" in (LAUNCH / "slurm-array.sh").read_text()  # its tasks are batch processes, no steps
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_mpi
 @pytest.mark.parametrize(
     ("change", "words"),
@@ -340,7 +340,7 @@ def test_ranks_that_read_other_data_end_by_name(tmp_path):
             refuse_disagreement(runs[other], transport)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_mpi
 def test_a_run_goes_on_where_only_rank_0_has_its_folder(file, tmp_path):
     """Hosts share no disk: what the others need of the folder travels to them, and nothing is left on theirs."""
@@ -376,7 +376,7 @@ class Torn(SyncAlgorithm):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_mpi
 @pytest.mark.parametrize(
     ("here", "words"),
@@ -444,7 +444,7 @@ def test_torchrun_over_two_hosts_gives_the_digest_of_one_process(hosts, file, tm
     assert fedsim.load(tmp_path / "out").digest == fedsim.run(file, folder=tmp_path / "alone").digest
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_mpi
 def test_what_solvers_compute_travels_from_rank_0(tmp_path):
     """SDP rates and the fastest mixing matrix are solved once, and a refusal of rank 0's is everybody's."""
@@ -495,7 +495,7 @@ with open(f"rank{os.environ.get('RANK', '')}", "w") as file:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_script_reads_its_results_on_every_rank(tmp_path):
     """Objects of a script work under torchrun, to the digest, model and metrics of one process."""
     for folder, kind, size in (("one", "local", 1), ("two", "torch", 2)):

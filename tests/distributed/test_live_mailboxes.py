@@ -288,6 +288,7 @@ def test_a_method_that_needs_every_message_survives_a_kill_and_a_signal(here, mo
     assert replay(result.folder)["same"]
 
 
+@pytest.mark.long
 @needs_mpi
 def test_a_stuck_rank_ends_the_job_by_name(here):
     """Its second thread still receives, which is no progress."""
@@ -337,6 +338,7 @@ hosts.run("-m fedsim run s.yaml --folder out --no-plot --no-progress".split(), "
 """
 
 
+@pytest.mark.long
 def test_distant_hosts_take_at_most_twice_the_predicted_time(here):
     """The links limit the speed: a node sends twice as many messages as they can carry."""
     if not can_create_hosts():

@@ -32,6 +32,7 @@ from fedsim.results.result import Result
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "size", "names"),
     [

@@ -34,6 +34,7 @@ def test_a_run_begins_under_mpi_and_ends_under_torchrun(problem, tmp_path):
         assert job.last(name) == alone.last(name)
 
 
+@pytest.mark.long
 @needs_mpi
 @pytest.mark.parametrize("problem", [WITH_NODE_TERMS[0]["kind"].replace("dispatch", "links"), "quadratic"])
 def test_relaxed_admm_has_one_digest_under_both_launchers(problem, tmp_path):

@@ -26,7 +26,7 @@ def test_a_run_resumes_on_another_number_of_processes(tmp_path):
     assert fedsim.load(first).digest == whole.digest
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_mpi
 def test_mistakes_are_printed_once_and_more_ranks_than_nodes_are_refused(tmp_path):
     """Every rank finds a wrong input; one prints it, the job ends with 2. So do more processes than nodes."""

@@ -153,6 +153,7 @@ def job(request, tmp_path_factory):
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("case", "algorithm"), [("none", Pausing()), ("route", Pausing("route")), ("dadao", {"kind": "dadao"})]
 )

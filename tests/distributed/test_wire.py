@@ -151,7 +151,7 @@ def alone(tmp_path_factory):
         return run_all()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("launcher", ["torch", pytest.param("mpi", marks=[needs_mpi, pytest.mark.long])])
 def test_each_packet_is_sent_once_to_each_other_rank(launcher, alone, tmp_path):

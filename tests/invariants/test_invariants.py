@@ -251,7 +251,7 @@ def test_a_problem_with_records_but_without_gradients_is_asked_for_none(monkeypa
     assert "minibatch gradient" not in str(testing.check(problem))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.integers(2, 24), st.integers(1, 25), st.integers(1, 9), st.integers(0, 2**32))
 @settings(max_examples=40, deadline=None)
 def test_no_block_size_on_any_graph_changes_a_bit(n, block, dim, seed):

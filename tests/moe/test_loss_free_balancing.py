@@ -454,7 +454,7 @@ def slope(values, shape, first):
     return np.polyfit(shape(n), values[first:], 1)[0]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_regret_grows_as_predicted():
     """E = 2 closed forms: ln N for a/n, sqrt N, linear for constants, and a polynomial where a/n is too small."""
     a, T, N = 0.5, 64, 3000

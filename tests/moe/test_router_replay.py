@@ -238,7 +238,7 @@ def test_recordings_in_three_formats(tmp_path):
     assert [frames[0][f"load.1.{e}"].iloc[0] for e in range(4)] == first.tolist()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_fresh_batches_belong_to_the_seed(tmp_path):
     """Two seeds draw different streams, one seed the same; the regret is counted against the best fixed bias."""
     problem = {**SCORES, "tokens": 128, "fresh": True}

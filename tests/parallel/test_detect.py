@@ -94,7 +94,7 @@ def test_doctor_names_what_is_missing(monkeypatch):
     assert "problem: torch: two processes cannot exchange bytes" in lines
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_doctor_tries_the_launchers_of_this_machine():
     """Two processes under torchrun, and under MPI where there is one, reach each other."""
     facts = doctor.examine()

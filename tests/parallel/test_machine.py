@@ -49,7 +49,7 @@ def _prepared(**environment: str) -> subprocess.CompletedProcess:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_fresh_process_runs_one_thread_and_strict_linear_algebra():
     """By default torch has one thread, MKL is strict, and batched solves have the same bits in blocks of 2, 3, 7."""
     found = json.loads(_prepared().stdout)
@@ -60,7 +60,7 @@ def test_a_fresh_process_runs_one_thread_and_strict_linear_algebra():
     assert found["memory_kept"] == sys.platform.startswith("linux")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_what_the_user_has_set_is_kept_and_recorded():
     """A user's own MKL_CBWR and number of threads win, and the run records them."""
     found = json.loads(_prepared(MKL_CBWR="COMPATIBLE", FEDSIM_THREADS="2").stdout)

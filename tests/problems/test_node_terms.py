@@ -36,6 +36,7 @@ def cancer(term, l2):
     return prepared_run({"problem": problem, **sections}).problem
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("l2", [1e-3, 1e-5])
 def test_nested_boxes_have_the_optimum_of_the_smallest_one(l2):
     """With the smaller l2, some bounds are active."""

@@ -62,6 +62,7 @@ def assert_silent_and_right(results, answers):
         assert not answer.said, name
 
 
+@pytest.mark.long
 def test_a_rebuilt_network_has_the_random_numbers_of_the_trained_one():
     """This holds for each seed that can reach the model, and for each place of such numbers."""
     seeds = [({"seed": 1}, {}), ({"seed": 2, "data_seed": 5}, {}), ({"seed": 3}, {"seed": 7})]
@@ -94,6 +95,7 @@ def test_a_network_that_may_differ_from_the_trained_one_gets_a_warning():
     assert log_loss(Y[TEST], annealed.predict_proba(X[TEST])) == pytest.approx(annealed.last("test_loss"), rel=1e-5)
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:Allowing arbitrary scalar fill_value")
 def test_every_form_of_named_data_is_matched_by_name():
     """The permuted columns give the same predictions, whichever way the frames have entered."""
@@ -123,6 +125,7 @@ def test_every_form_of_named_data_is_matched_by_name():
         assert not answer.said
 
 
+@pytest.mark.long
 def test_a_regression_predicts_the_mean_of_its_labels_under_each_loss():
     """The reference applies the inverse link to the outputs of `model()`. The run's `mae` and `r2` agree with it."""
     counts = pd.Series(np.random.default_rng(1).poisson(np.exp(1 + SIGNAL / 2)).astype(float))
@@ -204,6 +207,7 @@ USUAL = ["dproxsgt", "fedrep", "ifca", "local_only"]
 OTHERS = [kind for kind in registry.kinds("algorithm") if kind not in USUAL]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "kinds",
     [USUAL, *(pytest.param(OTHERS[k::4], marks=pytest.mark.long) for k in range(4))],

@@ -196,6 +196,7 @@ def test_arrays_get_a_note_with_the_keys_of_their_data():
     assert fedsim.run(scenario, problem={"kind": "least_squares", "data": data}).facts["notes"] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("arguments", [["algorithm.order=semi_atc"], ["algorithm.eta=0.1"]])
 def test_ranks_with_their_own_files_print_the_command_of_one_process(arguments, paste, tmp_path):
     """Only the last node has large values."""
@@ -258,6 +259,7 @@ def test_the_start_of_dadao_is_only_blamed_until_the_models_have_returned():
     assert not fedsim.run(scenario, schedule={"horizon": 3000}).advice
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("arguments", ["", "algorithm.eta=300"])
 def test_a_network_gets_a_tuning_for_a_missing_or_diverging_step(arguments, paste):
     """Its L is unknown."""

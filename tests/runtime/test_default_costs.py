@@ -84,6 +84,7 @@ def test_a_metric_that_somebody_follows_is_in_every_row(more):
     assert fedsim.run(TASK, **more).runs[0].metrics["loss"].count() == 201
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_large")
 def test_a_slow_optimum_is_only_computed_on_request():
     assert not fedsim.run(TASK).has("distance")

@@ -59,7 +59,7 @@ def test_totals_end_at_the_first_round_that_is_not_finite(tmp_path, monkeypatch,
     assert FIVE_ROUNDS.items() <= fedsim.load(tmp_path).facts["totals"].items()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_mpi
 def test_a_job_reports_the_totals_of_all_its_processes(tmp_path):
     """Only one process diverges, between two observations."""
@@ -118,7 +118,7 @@ def test_asynchronous_totals_end_at_the_first_event_that_is_not_finite(tmp_path,
         assert diverged(scenario | sections, tmp_path / str(k)) == (time, totals)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_mpi
 def test_asynchronous_totals_do_not_depend_on_the_processes(tmp_path):
     """The processes run beyond the event, because the others wait for their messages."""

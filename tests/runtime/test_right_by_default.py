@@ -118,7 +118,7 @@ def test_a_score_in_numpy_pairs_each_output_with_its_label(outputs, labels):
         assert CustomScore("mine", function)(torch.tensor(o)[:, None], torch.tensor(y)) == pytest.approx(expected)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["gossip_sgd", "a2cid2"])
 def test_gossip_on_unequal_nodes_minimises_the_plain_mean(kind):
     """`false` gives the published bias towards the fast nodes."""

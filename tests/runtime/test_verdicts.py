@@ -47,6 +47,7 @@ def test_an_objective_needs_no_scale(constant):
     assert outcome(formula, {"kind": "gradient_tracking", "eta": 0.1}, 35) == "finished"
 
 
+@pytest.mark.long
 def test_a_loss_that_has_levelled_off_and_a_spiralling_game_have_diverged():
     assert outcome(CLASSES, sgd(150), 200) == "diverged"
     game = {"kind": "game", "l2": 0}

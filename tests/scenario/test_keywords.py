@@ -53,7 +53,7 @@ def test_a_matrix_in_another_order_than_the_nodes_is_told_their_order(tmp_path):
     assert not facts["warnings"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.skipif(shutil.which("node") is None, reason="pyright needs Node.js")
 def test_pyright_accepts_the_examples_and_finds_a_misspelt_section(tmp_path):
     """The examples are those of the README, and of the docstrings of the main functions."""

@@ -86,7 +86,7 @@ WITHOUT_RECORDS = {"fednest", "dual_diffusion", "moe_training", "router_replay"}
 WITHOUT_WEIGHTS = {"fedproto", "own_client"}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::fedsim.FedsimWarning")
 def test_no_method_ignores_the_weights_silently():
     """A method applies them, refuses them, or sets `applies_weights` to false. One that learns alone needs none."""

@@ -485,7 +485,7 @@ def test_checks_pass_at_the_ends_of_what_is_allowed(change):
     assert fedsim.check(wrong_scenarios.BASES[0], overrides=change)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_mutated_scenarios_pass_or_are_refused_by_name():
     """For any values in a scenario, `check` passes or reports their place, without a traceback and without waiting."""
     from support import wrong_scenarios

@@ -22,11 +22,11 @@ from fedsim.study.timeline import timeline
 NUMBERS = [7 * k if len(KINDS) % 7 else 11 * k for k in range(len(KINDS))]
 QUICK = 1
 WITHOUT_PROOFS = 4
-IN_CI = 16
+IN_ONE_PROCESS = 16
 
 
 @pytest.mark.parametrize(
-    "number", [*NUMBERS[:QUICK], *(pytest.param(n, marks=pytest.mark.slow) for n in NUMBERS[QUICK:IN_CI])]
+    "number", [*NUMBERS[:QUICK], *(pytest.param(n, marks=pytest.mark.long) for n in NUMBERS[QUICK:IN_ONE_PROCESS])]
 )
 def test_random_scenarios_have_all_properties(number):
     """A scenario is rejected by `check` and `run`, diverges, or ends for a reason and does not depend on the engine."""
@@ -41,7 +41,9 @@ def test_random_scenarios_have_all_properties(number):
 @pytest.mark.timeout(900)  # In a new checkout, these methods also compile their kernels.
 def test_random_scenarios_do_not_depend_on_the_processes(size):
     """All other methods have these properties, too, and give the same digests and metrics under mpirun."""
-    outcomes = [outcome for number in NUMBERS[IN_CI + size % 2 :: 2] if (outcome := explore(number, shrinks=False))]
+    outcomes = [
+        outcome for number in NUMBERS[IN_ONE_PROCESS + size % 2 :: 2] if (outcome := explore(number, shrinks=False))
+    ]
     assert len(outcomes) > 20
     compare_processes(outcomes, size)
 

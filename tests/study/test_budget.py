@@ -74,7 +74,7 @@ def test_a_resumed_run_has_the_same_rows(method):
     assert fedsim.resume("out").metrics.drop(columns="wall_seconds").equals(whole.metrics.drop(columns="wall_seconds"))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_mpi
 def test_ranks_have_the_same_rows(tmp_path):
     """Two processes observe a run with a budget at the same rounds and times as one."""
@@ -86,7 +86,7 @@ def test_ranks_have_the_same_rows(tmp_path):
         assert (in_job.digest, in_job.column("distance").tolist()) == (alone.digest, alone.column("distance").tolist())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_tuning_and_check_need_no_horizon():
     """The search ends its trials at the budget, and the reported runs at the target."""
     task = TASK | {"baselines": ["nids", "dadao", "swift"], "cluster": CLUSTER}

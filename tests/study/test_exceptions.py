@@ -110,7 +110,7 @@ def test_an_exception_of_large_steps_is_printed_once_and_ends_nothing(folder):
     assert [run.status for run in study.runs] == ["finished"] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("low", "above"), [(0, [0.0, 1.0]), (0.05, {"around": 0.04}), (0, [1e-4])])
 def test_a_search_only_gives_up_after_other_values_and_tiny_steps(folder, low, above):
     """A later choice, another value of a second number, or a thousandth of the first step avoids the exception."""
@@ -124,7 +124,7 @@ def test_a_search_only_gives_up_after_other_values_and_tiny_steps(folder, low, a
     assert study.runs[0].status == "finished"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("kind", "ranks"), [("mpi", "01"), ("mpi", "1"), ("torch", "0")])
 def test_a_job_continues_after_a_trial_that_raises(folder, kind, ranks):
     """Whichever rank raises, the trial is a failure, which only a single process tries again."""

@@ -267,7 +267,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_class_of_a_script_reaches_other_processes(tmp_path):
     """A process pool gives the digests of one process, and another call of the script finds the same folders."""
     (tmp_path / "script.py").write_text(SCRIPT % GRID)
@@ -290,7 +290,7 @@ def hook(run, now, horizon, row):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 def test_a_job_of_submitit_continues_after_its_time_limit(tmp_path, monkeypatch):
     """The signal that announces the limit saves a checkpoint, from which the next job continues with the hooks."""

@@ -164,7 +164,7 @@ def test_only_trials_with_the_same_choices_and_limits_enclose_a_cell():
     assert [is_enclosed(axes, cell, tried) for cell in tried] == [False, False, True, True]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_trial_that_oscillates_does_not_lead_the_search_to_larger_steps(tmp_path):
     """The step 2.5 of the order semi_atc needs 7,290 communications. Steps near 6 oscillate, and never arrive."""
     data = {"kind": "breast_cancer", "normalise": "columns"}

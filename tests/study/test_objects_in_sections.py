@@ -120,7 +120,7 @@ def test_a_score_of_0_13_0_is_found_by_its_key():
     assert fedsim.resume("out", record=record).last("mine") == fedsim.run(PLAIN, record=record).last("mine")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("study", [{}, {"baselines": [], "select": {"metric": "distance", "trials": 4}}])
 def test_open_files_are_complete_after_a_command(study):
     """This also holds for workers. A tuning runs the user's file at most three times for each run."""
@@ -168,7 +168,7 @@ def problem():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("study", [{}, {"sweep": {"algorithm.eta": [0.1, 0.2, 0.3]}}])
 def test_the_open_file_of_a_custom_problem_is_complete_after_a_command(study):
     """A worker keeps this problem for its next runs."""

@@ -115,7 +115,7 @@ def outcome(study):
     return runs, study.facts["select"]["choices"], study.digest
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_search_with_random_faults_ends_like_an_undisturbed_one(tmp_path, monkeypatch):
     """Each kind of fault comes at seeded moments, and the command is repeated until it succeeds."""
     graph = tmp_path / "graph.txt"

@@ -45,7 +45,7 @@ def test_the_fields_of_a_dataclass_problem_can_be_swept(tmp_path):
     assert [run.last("loss") for run in study.runs] == pytest.approx([0.9**6, 4 * 0.9**6])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_score_function_of_a_script_reaches_the_workers(tmp_path):
     """Both the search and its reported run use it."""
     pytest.importorskip("cloudpickle")

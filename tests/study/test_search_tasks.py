@@ -275,6 +275,7 @@ def test_workers_give_the_same_search(alone, tmp_path, monkeypatch):
     assert outcome(fedsim.run(STUDY, folder=tmp_path)) == outcome(alone)
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 def test_dask_gives_the_same_search(alone, tmp_path):
     """The cluster is real, and listens on the loopback address."""
@@ -285,6 +286,7 @@ def test_dask_gives_the_same_search(alone, tmp_path):
         assert outcome(fedsim.sweep(STUDY, folder=tmp_path, executor=client)) == outcome(alone)
 
 
+@pytest.mark.long
 @needs_mpi
 def test_two_ranks_give_the_same_search(alone, tmp_path):
     """The second job takes the stored outcomes."""

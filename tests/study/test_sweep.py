@@ -322,7 +322,7 @@ def test_diverged_cells_are_never_picked(tmp_path):
     assert [c["failed"] for c in study.facts["select"]["choices"]] == [1, 1]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_cells_one_by_one_as_an_array_job_plays_them(tuned, tmp_path):
     """`--cells` numbers them, `--cell I` plays one; reporting cells wait for tuning; the end is that of one call."""
     (tmp_path / "s.yaml").write_text(yaml.safe_dump(TUNED))
@@ -464,7 +464,7 @@ def test_runs_of_another_command_are_left_to_it_and_waited_for(tmp_path):
     assert [fedsim.load(folder).status for folder in order] == ["finished"] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_two_commands_share_one_study(tmp_path):
     """Two `sweep` on one new folder, and two `resume` on one study: all end with exit code 0 and the whole table."""
     study = BASE | {"schedule": {"horizon": 500}, "seeds": 4}

@@ -192,7 +192,7 @@ def assert_identical(answers, expected):
         np.testing.assert_array_equal(answer, expected[key], str(key))
 
 
-@pytest.mark.parametrize("numbers", [range(2), pytest.param(range(2, 80), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("numbers", [range(2), pytest.param(range(2, 80), marks=pytest.mark.long)])
 def test_receivers_get_what_a_plain_queue_delivers(numbers):
     """This holds for all requests on random, directed and changing graphs, with absent nodes and silent rounds."""
     for number in numbers:

@@ -253,7 +253,7 @@ def selected(study):
     return {run.facts["of"]: run for run in study.runs}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_baseline_loses_through_the_key(tmp_path):
     """Each has the digest of a study without the key. Those that can take it also run with it."""
     plain = selected(fedsim.sweep(STUDY, folder=tmp_path / "plain"))

@@ -215,6 +215,7 @@ def test_a_positive_lower_bound_gives_the_constants_of_ridge(penalise_bias):
     assert found.optimum().numpy() == pytest.approx(ridge.optimum().numpy(), rel=1e-9)
 
 
+@pytest.mark.long
 @needs_mpi
 @pytest.mark.parametrize("algorithm", [{"kind": "dadao", "nu": 0.01}, {"kind": "nids", "eta": 0.3}], ids=str)
 def test_files_by_node_have_one_digest_for_all_blocks_and_ranks(algorithm):

@@ -399,7 +399,7 @@ def test_the_printed_point_has_names_and_whole_numbers(tmp_path):
     assert f"[depth = {int(depth)}, alpha = {alpha:.6g}]" in done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_shell
 @pytest.mark.parametrize("launcher", [pytest.param("mpi", marks=needs_mpi), "torch"])
 def test_a_program_has_one_digest_alone_and_under_launchers(launcher, tmp_path):
