@@ -242,6 +242,7 @@ def section_of(kind, eta=0.1):
     return {"kind": kind} if "admm" in kind else {"kind": kind, "eta": eta, **compress}
 
 
+@pytest.mark.long
 @slow
 def test_every_proximal_method_is_exact_or_declared_inexact_or_rejected(monkeypatch):
     """Those that need a common term do miss cvxpy's solution when they are forced to run."""
@@ -358,6 +359,7 @@ def scenario_file(function, **sections):
     return "s.yaml"
 
 
+@pytest.mark.long
 @slow
 def test_a_default_penalty_that_misses_the_units_gets_a_tuning_that_works():
     """The growth of the loss from its infeasible start is no divergence."""
@@ -550,6 +552,7 @@ def test_the_dual_gradient_minimises_the_lagrangian():
         )
 
 
+@pytest.mark.long
 @slow
 def test_sets_without_a_common_point_have_a_note():
     """The run has no optimum, and stays infeasible."""

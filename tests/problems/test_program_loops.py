@@ -115,6 +115,7 @@ def test_a_price_of_scarcity_is_reached_within_300_rounds(price):
     assert result.last("loss") == pytest.approx((marginal @ capacity + price * 0.01 * capacity.sum()) / 6, rel=1e-3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("megawatt", [1e6, pytest.param(1.0, marks=pytest.mark.long)])
 def test_a_day_with_lost_messages_follows_a_pooled_program(megawatt):
     """The fourth generator is often idle, so its last power is a residue. The reference has its own closed loop."""

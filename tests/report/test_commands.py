@@ -63,7 +63,7 @@ def commands_of(result):
     return unescape(re.search('<code id="place">(.*?)</code>', section)[1]), [*map(unescape, lines)]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", STUDIES)
 def test_all_commands_repeat_their_results(tmp_path, name):
     """The first one gives the digest of the whole study, and the others those of its runs, also under mpirun."""

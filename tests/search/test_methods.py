@@ -21,7 +21,7 @@ def test_generated_methods_have_their_own_results_in_a_worker():
     methods.compare(14, in_worker=True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_checks_accept_every_example(tmp_path):
     """Every example passes both checks without a note, and `steps` gives the numbers of its run."""
     count = 0

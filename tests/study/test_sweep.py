@@ -493,7 +493,7 @@ def test_a_signal_leaves_a_sweep_that_goes_on(tmp_path, number):
         "schedule": {"horizon": 2_000_000},
         "record": {"every": 100},
         "sweep": {"algorithm.eta": [0.1, 0.2]},
-        "select": {"metric": "loss", "seeds": [7]},
+        "select": {"metric": "loss", "seeds": [7], "curves": True},  # The first rows show that the trials run.
     }
     (tmp_path / "s.yaml").write_text(yaml.safe_dump(scenario))
     # A shell has its jobs in the background ignore Ctrl-C: this one hears it wherever the tests are run.
@@ -562,7 +562,7 @@ def hook(run, now, horizon, row):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux copies processes")
 def test_workers_of_the_command_line_are_copies_of_it(tmp_path):
     """They start no new interpreter, one that is killed is replaced, and the results are those of a script."""

@@ -183,7 +183,9 @@ def test_some_trials_keep_their_folders(reason, tmp_path, monkeypatch):
     if reason == "length":
         monkeypatch.setattr(journal, "LONG_TRIAL_SECONDS", 0.0)
     with hooks(["hook.py:hook"] if reason == "hook" else []):
-        trials = fedsim.sweep(GRID | changes.get(reason, {}), folder="study").tuning.runs
+        trials = fedsim.sweep(
+            GRID | changes.get(reason, {}), overrides=["select.curves=true"], folder="study"
+        ).tuning.runs
     assert [(trial.folder / "model.npz").exists() for trial in trials] == [True, True]
     assert [trial.observations for trial in trials] == [7, 7]
     assert ("retimed_from" in trials[1].facts) == (reason == "retiming")

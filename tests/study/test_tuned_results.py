@@ -30,9 +30,9 @@ def test_compare_says_if_tuning_runs_lack_the_curve_of_its_target(tmp_path):
     """The note's advice brings the curve back."""
     tuned = SERVER | {"baselines": ["fedavg", "fednova"], "sweep": {"algorithm.lr": [0.2]}}
     lean = fedsim.run(tuned, folder=tmp_path / "lean").tuning
-    full = fedsim.run(tuned, record={"every": 1}, folder=tmp_path / "full").tuning
+    full = fedsim.run(tuned, record={"every": 1}, overrides=["select.curves=true"], folder=tmp_path / "full").tuning
     assert "upper bounds" in str(fedsim.compare(lean, to="distance=1"))
-    assert "upper bounds" not in str(fedsim.compare(lean, to="loss=0.6"))
+    assert "upper bounds" in str(fedsim.compare(lean, to="loss=0.6"))
     assert "upper bounds" not in str(fedsim.compare(full, to="distance=1"))
 
 

@@ -50,7 +50,7 @@ def test_the_ratio_is_tuned_unless_it_is_given_or_free(schedule, select, is_tune
     assert [list(keys)[-1] == "schedule.ratio" for keys in axes.values()] == [is_tuned, is_tuned, False]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_tuned_dadao_finds_a_shorter_unit(tmp_path):
     """In simulated seconds, the search finds a cell that is about as fast as a quarter of the default unit."""
     task = {

@@ -9,7 +9,7 @@ from problems.networks.generated import case_of, compare
 from support.launching import command, needs_mpi
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(k, marks=pytest.mark.slow) for k in range(3, 30))])
+@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(k, marks=pytest.mark.long) for k in range(3, 30))])
 def test_a_generated_model_trains_as_in_plain_torch(seed, tmp_path):
     """Parameters, test loss and accuracy agree to 1e-9, and the user's module stays unchanged."""
     assert compare(case_of(seed), tmp_path) in ("plain loop", "shortcuts", "repeated", "stopped by a late write")

@@ -174,7 +174,7 @@ def check_other_outputs(answer):
         assert re.findall(r"(\w+) & [^&]*\\mathbf", written(frame, "latex")) == [view.winner]
 
 
-@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 150), marks=pytest.mark.slow)], ids=str)
+@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 150), marks=pytest.mark.long)], ids=str)
 def test_every_verdict_agrees_with_its_curves(tmp_path, seeds):
     """A sentence on costs is that of a study which asks for them. It judges all variants, as all outputs do."""
     seen = Counter()

@@ -31,6 +31,7 @@ def study(tmp_path_factory):
     )
 
 
+@pytest.mark.long
 def test_the_figure_has_the_answers_and_marks_missed_targets(study, tmp_path):
     """Each line has the medians of the runs' seconds in the order of the key. A missed target is only a mark."""
     first_panel, _ = study.plot(across=LATENCY, out=tmp_path / "figure.png").figure.axes

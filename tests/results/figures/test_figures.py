@@ -29,7 +29,7 @@ def many(tmp_path_factory):
     return study(tmp_path_factory.mktemp("many"), runs)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_figure_has_the_width_of_the_page_and_one_legend(many, tmp_path):
     """`column` is 3.25 in and `text` 6.75 in wide, in PDF and SVG, and the legend has each variant once."""
     both = ["bytes", "gradients"]
