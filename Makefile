@@ -52,7 +52,7 @@ test-slow: $(VENV)/.test
 	$(TRAINERS) $(PYTEST) -m "slow and not long" -n 2 $(ASIDE)
 	$(PYTEST) -m "slow and not long" -n 1 tests/distributed/test_faults.py tests/distributed/test_live.py
 
-# Tests of more than a few seconds, and all combinations of those that CI samples. Run them before a release. CI keeps
+# Most tests of more than two seconds, and all combinations of those that CI samples. Run them before a release. CI keeps
 # the tests of privacy, stored formats, resuming, and the five methods under both launchers, however long they take.
 test-long: $(VENV)/.test
 	$(PYTEST) -m long -n 2 $(ASIDE)

@@ -25,6 +25,7 @@ def papers(tmp_path, monkeypatch):
     return papers
 
 
+@pytest.mark.long
 def test_the_loads_enter_their_band_and_stay_in_it(tmp_path, papers):
     """The scenario's rate is as small as the bound demands, and its curves are the stored ones."""
     result = fedsim.run("paper/router-band", folder=tmp_path / "run")
@@ -41,6 +42,7 @@ def test_the_loads_enter_their_band_and_stay_in_it(tmp_path, papers):
     pd.testing.assert_frame_equal(new, stored, atol=1e-3)
 
 
+@pytest.mark.long
 def test_a_study_can_be_published_in_parts(tmp_path, papers):
     """A variant replaces its own curve, and keeps the others."""
     first, second = fedsim.run("paper/cdproxsgt-fashion", short=True, folder=tmp_path / "run").runs
@@ -50,6 +52,7 @@ def test_a_study_can_be_published_in_parts(tmp_path, papers):
     assert stored["variant"].value_counts().to_dict() == {"CDProxSGT": 3, "CHOCO-SGD": 3}
 
 
+@pytest.mark.long
 def test_epochs_count_each_batch_once(tmp_path, papers):
     """Five nodes read four records in each of two rounds, even if DEEPSTORM evaluates them at two points."""
     papers.publish("dproxsgt-fashion", fedsim.run("paper/dproxsgt-fashion", short=True, folder=tmp_path / "run").runs)

@@ -36,7 +36,7 @@ def test_the_page_has_exactly_the_tasks_with_stored_values():
     assert {file.stem for file in ROOT.glob("docs/suite/*.json")} == {*STORED, "bias-or-loss"}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("task", STORED)
 def test_no_baseline_has_become_worse(task):
     """The first seed gives the stored cost or value. After an intended change, run `make suite TASKS=...`."""

@@ -153,7 +153,7 @@ class Proximal(FedAvg):
         return model.loss(model(inputs), labels) + 0.25 * (model.x - server).square().sum()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_local_loss_needs_no_round(tmp_path):
     """A proximal term in the method `loss` gives FedProx, with the common options."""
     options = STEPS | {"participants": 3, "server": {"kind": "sgd", "step": 0.5}}

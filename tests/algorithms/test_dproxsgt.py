@@ -268,7 +268,7 @@ def test_beer_shifted_by_half_a_round_is_the_compressed_method():
     assert np.abs(mine - (X + gamma * (W - np.eye(5)) @ H)).max() < 1e-11
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_beer_reaches_the_minimiser_without_a_term():
     """The published method, exact gradients, top-2: the mean gradient vanishes."""
     x = x_after(BEER(eta=0.1, compress=TopK(k=2), gamma=0.3), 3000, problem=SMOOTH)
@@ -422,7 +422,7 @@ class Short(Lasso):
         return super().gradient(x.double(), nodes, batch).float()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_mean_tracker_does_not_drift():
     """After a thousand compressed rounds its mean is that of the gradients as in the first ones, in either precision.
 

@@ -131,7 +131,7 @@ def softmax():
     return Regularised(smooth, L1(1e-3))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("algorithm", "agree"), [(DProxSGT(eta=0.5), True), (DecentralizedSGD(eta=0.5), False)])
 def test_tracking_agrees_where_averaging_does_not(softmax, algorithm, agree):
     """After 2000 rounds on label-split softmax regression, tracked nodes agree to 1e-9, averaging ones do not."""

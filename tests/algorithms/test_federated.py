@@ -106,7 +106,7 @@ def asked_by(player):
     return player.feature("function_values").asked
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_processes_without_a_client_count_what_others_do():
     """If few clients participate, some of three processes often have none of them. The results do not change."""
     given = {"estimator": FiniteDifferences("gaussian", 2), "participants": Poisson("poisson", 0.3), "rounds": 12}
@@ -349,7 +349,7 @@ def test_exact_turns_the_methods_on_values_into_those_on_gradients():
         play("fedavg", Recorded(p), optimiser=SGD("sgd", 0.01))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_values_of_a_network_are_taken_on_minibatches(tmp_path):
     """All points of an estimate see the same records: a batch of all is the whole set, and few find the same way."""
     draws = torch.Generator().manual_seed(0)

@@ -129,7 +129,7 @@ def test_swift_equals_a_plain_loop_on_a_cluster():
     np.testing.assert_allclose(models, shown, rtol=0, atol=1e-12)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_asy_sonata_reaches_the_minimiser_despite_losses():
     """The graph is directed, 30 % of the messages get lost, and the speeds differ."""
     graph = {"kind": "exponential", "n": 8, "directed": True}

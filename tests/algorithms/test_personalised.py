@@ -172,7 +172,7 @@ class Proximal(FedAvg):
         return ServerState(*await self.advance(s, k, await self.mean(x, f), f))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @without_trials
 def test_a_custom_loss_has_the_result_and_the_costs_of_a_built_in_one(tmp_path):
     """A proximal term gives FedProx. Passes without a gradient are counted separately."""
@@ -183,7 +183,7 @@ def test_a_custom_loss_has_the_result_and_the_costs_of_a_built_in_one(tmp_path):
     assert run(tmp_path / "moon", {"kind": "moon"}).metrics["forwards"].iloc[-1] == 2 * 36 * 9
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_fine_tuning_does_not_change_the_run(tmp_path):
     """The digest is that of FedAvg, and the last metrics do not depend on the earlier observations."""
     keys, names = {"batch": {"size": 3}}, ["own_test_loss", "tuned.own_test_loss"]

@@ -127,6 +127,7 @@ def test_a_price_may_have_one_holder_or_none():
     assert result.last("bytes") == 60 * 9 * 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["ridge", "logistic"])
 def test_problems_on_data_reach_their_optimum_although_messages_are_lost(kind):
     """`admm` does not."""

@@ -132,7 +132,7 @@ def second_moments(p, curvatures):
     return -np.linalg.eigvals(np.kron(kept, kept) @ generator @ np.kron(kept, kept).T).real.max()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_dadao_by_events():
     """DADAO's certificate is faster than its theorem, and within a per cent of what quadratics do in expectation."""
     scenario = {
@@ -148,7 +148,7 @@ def test_dadao_by_events():
     assert 0.99 * slowest < speed < slowest
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_compressed_messages():
     """BEER is certified for every compressor of a contraction: as fast as its step allows where much is kept."""
     answer = certify(case("beer", span=(0, 0.5), eta=0.005, gamma=0.5, compress={"kind": "natural"}))
@@ -192,7 +192,7 @@ def test_the_quality_of_a_compressor_is_that_for_the_real_model():
     assert [delta for _, _, delta in compression_errors(algorithm, dim=200)] == [0.1]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_another_gap_replaces_a_single_eigenvalue():
     """A case that starts from the complete graph gets the rate of the new gap, also after its step has changed."""
     complete = case("gradient_tracking", span=(0, 0), eta=0.002)
@@ -217,7 +217,7 @@ def test_gaps_without_a_certificate_do_not_end_the_figure_or_the_advice(monkeypa
     assert not any("lazy" in advice for advice in answer._certified_instead(negative))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_run_diverges_as_foretold(tmp_path):
     """Where a method is said to diverge, `fedsim run` shows it on the instance, at the rate that was said."""
     tracking = certify(case("gradient_tracking", eta=0.03))
@@ -230,7 +230,7 @@ def test_a_run_diverges_as_foretold(tmp_path):
     assert (distance[-1] / distance[-11]) ** (1 / 20) == pytest.approx(tracking.worst_growth, rel=1e-3)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_wrong_sign_is_caught():
     """EXTRA with one sign wrong has no certificate at any step, and an instance that shows why."""
     answer = certify(case(WrongExtra, eta=0.01))
@@ -355,7 +355,7 @@ def test_command(tmp_path, monkeypatch, capsys):
         cases(["scenario.yaml"], Constants(L=1), False)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_best_step_is_found():
     """`--tune eta` ends where a slower and a faster step are both worse: EXTRA at sigma = 0.8 near 0.06."""
     best, speed = tuned(case("extra", eta=0.3), "eta")
@@ -378,7 +378,7 @@ def test_json_has_the_tuned_value_and_nothing_else_follows_it(tmp_path, monkeypa
     assert "rate.png" in printed.err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_check_and_pictures_show_the_certified_rate(tmp_path):
     """`fedsim check` prints what is proved for a scenario, and `fedsim plot --certified` draws it as a slope."""
     from fedsim.cli.main import app
@@ -407,7 +407,7 @@ GRAPHS = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("method", "graphs"),
     [

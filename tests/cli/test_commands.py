@@ -62,7 +62,7 @@ def test_a_mistake_exits_with_2_and_a_failed_run_with_1(tmp_path):
     assert cli("nonsense", cwd=tmp_path).returncode == 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_check_prints_constants_with_formulas_and_the_guarantee(tmp_path, monkeypatch):
     """check --json holds the derived constants, the rates and the bound with rate and prefactor apart."""
     from fedsim.certify.answer import try_quick_proof
@@ -106,7 +106,7 @@ def test_rates_prints_one_object_and_writes_a_file_that_a_scenario_uses(tmp_path
     assert facts["rates"]["communications"] == pytest.approx(9.8337, rel=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_light_commands_import_nothing_heavy():
     """--help, list and schema answer without torch, numba, scipy, pandas, cvxpy, networkx or pyplot."""
     code = (
@@ -122,7 +122,7 @@ def test_light_commands_import_nothing_heavy():
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_plain_run_and_a_check_import_only_what_they_need(tmp_path):
     """Without figures, `run` and `check` import the libraries named here, and no pandas, matplotlib or sympy."""
     # The rows of this network are computed one after another, because of its sigmoid.

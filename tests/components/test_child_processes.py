@@ -11,6 +11,7 @@ from fedsim.components.user_code import load
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", sorted({*multiprocessing.get_all_start_methods()} - {"fork"}))
 def test_a_pool_runs_the_loaded_text_of_files_with_equal_names(method, tmp_path):
     """The files import a neighbour, and the last one is an edited version of the first."""

@@ -112,7 +112,7 @@ def test_models_stay_on_the_device_and_doctor_finds_a_fault(tmp_path):
     assert results["moe_training"] == ""
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("sections", "message"),
     [

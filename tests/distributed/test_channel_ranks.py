@@ -46,6 +46,7 @@ def test_the_five_methods_have_one_digest_with_noise(tmp_path):
         assert [run.digest for run in fedsim.load(tmp_path / kind).runs] == digests
 
 
+@pytest.mark.long
 def test_messages_on_their_way_survive_a_change_of_the_launcher(tmp_path):
     """CDProxSGT with all three faults begins on three ranks, and ends on two."""
     scenario = {

@@ -27,7 +27,7 @@ transport.close()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_process_group_moves_what_host_memory_does(tmp_path):
     """The links that NCCL is used by, on gloo: the same answers and counts for every request on two processes."""
     (tmp_path / "rank.py").write_text(RANK)

@@ -105,6 +105,7 @@ def test_a_resumed_run_replays(name):
     assert result.last("loss") < result.metrics["loss"].iloc[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cluster", [None, {"compute": {"gradient_seconds": 1.0}, "links": {"upload": 1}}])
 def test_simulated_nodes_keep_their_own_statistics(cluster):
     """They differ between the nodes, and survive a checkpoint, also in the middle of a call."""
@@ -166,6 +167,7 @@ def flooded(on_ranks, monkeypatch, sections):
     return on_ranks(2, sections | {"topology": PAIR}, states)[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("algorithm", "most_letters"), [(Flood(), 20), (NewestFlood(), 1)])
 def test_a_very_slow_receiver_has_bounded_mail(on_ranks, monkeypatch, algorithm, most_letters):
     """The sender could make 200 messages during one of its gradients."""
@@ -175,6 +177,7 @@ def test_a_very_slow_receiver_has_bounded_mail(on_ranks, monkeypatch, algorithm,
     assert fields["n_sent"].max() > 2 * fields["n_sent"].min()
 
 
+@pytest.mark.long
 def test_two_full_ranks_do_not_deadlock(on_ranks, monkeypatch):
     """Both nodes send more at once than the other rank accepts, and still spend their budget before the time is up."""
     fields = flooded(on_ranks, monkeypatch, scenario(Flood(30), 1, unit=60.0, stop={"gradients": 16}))
@@ -309,6 +312,7 @@ fedsim.run(sections, folder="../out")
 """
 
 
+@pytest.mark.long
 @needs_mpi
 def test_each_rank_only_needs_the_files_of_its_nodes(here):
     """The replay runs on the first host, after it has got the other files."""

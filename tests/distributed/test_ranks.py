@@ -40,7 +40,7 @@ def test_mistakes_are_printed_once_and_more_ranks_than_nodes_are_refused(tmp_pat
     assert "3 processes for 2 nodes" in few.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_mpi
 def test_ranks_that_disagree_end_by_name(tmp_path):
     """A rank that asks for something else ends the job with a message that names both sides; nothing hangs."""

@@ -219,7 +219,7 @@ def test_the_cells_of_a_sweep_get_the_noise_of_single_runs():
         assert fedsim.run(scenario, overrides=run.facts["cell"]).digest == run.digest
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_baselines_leave_out_methods_without_noise_and_may_decay():
     """A search at the horizon also tries falling steps, as it does for minibatches."""
     scenario = {"topology": RING, "problem": RIDGE | {"gradient_noise": 1}, "schedule": {"horizon": 5}}

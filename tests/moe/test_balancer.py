@@ -147,7 +147,7 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_processes_share_their_loads(tmp_path):
     """Under torchrun every process's bias follows the loads of all, so that experts are the same everywhere."""
     (tmp_path / "rank.py").write_text(RANK)

@@ -176,7 +176,7 @@ def test_quantile_reads_no_number_from_the_device():
     assert balancer.bias.is_meta
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("sync", ["global", "gossip", "local"])
 def test_quantile_balances_a_training(sync):
     """After a few steps with micro-batches, the excess of the busiest expert has at least halved."""
@@ -334,7 +334,7 @@ def test_no_assignment_is_solved_for_a_constant(experts, mode, monkeypatch):
         fedsim.run(**keys)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_shipped_comparison_states_the_values_of_the_held_out_batches():
     """They follow the round that selects the rates, and on them, tuned `prop` is better than `quantile`."""
     file = Path(__file__).parents[2] / "scenarios" / "paper" / "router-quantile.yaml"

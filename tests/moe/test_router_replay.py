@@ -136,7 +136,7 @@ def test_rules_see_loads_before_dropping(tmp_path):
     assert frame["score_ratio"].iloc[0] == pytest.approx(0.7709, abs=5e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_own_counts_are_a_mistake_that_maxvio_hides(tmp_path):
     """Hosts that differ: with loads of all of them score/OPT > 0.999 and one bias, with their own the same MaxVio."""
     problem = {**SCORES, "shard": "favourite"}
@@ -153,7 +153,7 @@ def test_own_counts_are_a_mistake_that_maxvio_hides(tmp_path):
     assert "gap" not in frames["local"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_rule_plays_and_balances(tmp_path):
     """Each rule ends more balanced than no rule; no gap is recorded where there is none."""
     start = play(tmp_path / "none", 1, {"bias_rule": "none"})["maxvio"].iloc[-1]
@@ -308,7 +308,7 @@ def test_steps_that_swing_are_warned_of_in_every_unit(unit, times, delay):
         assert any("loads will swing" in note for note in found["warnings"]) == (factor > 1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_loads_eight_steps_late(tmp_path):
     """A slow sign step ends near balance; a fast proportional one leaves 1 to 3 of 8 experts empty in 3 of 4 steps."""
     tails = {}

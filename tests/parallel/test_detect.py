@@ -82,7 +82,7 @@ def test_an_mpi_is_recommended_only_where_there_is_none(monkeypatch):
         assert "module" in launchers.mpi_advice()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_doctor_names_what_is_missing(monkeypatch):
     """A package that is not there, and a launcher whose processes do not meet, are problems with a way out."""
     monkeypatch.setattr(doctor, "PACKAGES", ("numpy", "fedsim-of-nobody"))

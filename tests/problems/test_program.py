@@ -322,6 +322,7 @@ def test_check_offers_no_automatic_penalty_for_a_program():
     assert "has no auto" in repr(p.algorithm.constants(p.setting))
 
 
+@pytest.mark.long
 @slow
 def test_all_baselines_of_a_program_are_different_methods():
     """Those that are left out as equal have the same iterates, and solves count the work of all."""
@@ -333,6 +334,7 @@ def test_all_baselines_of_a_program_are_different_methods():
         np.testing.assert_allclose(*(models(run(dispatch(), section_of(k, 0.4))) for k in (kind, same)), atol=1e-8)
 
 
+@pytest.mark.long
 @slow
 def test_decisions_use_feasibility_and_never_the_loss():
     """`stop` and `select` accept the other metrics."""

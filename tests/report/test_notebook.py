@@ -19,7 +19,7 @@ for thread in threading.enumerate():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::ResourceWarning")
 def test_the_tour_shows_a_live_page_an_answer_and_figures(tmp_path, monkeypatch):
     """The page gets the data of the finished study through its second output."""

@@ -48,6 +48,7 @@ def test_every_method_has_a_published_name_of_its_own():
     assert list(map(published_name, ["extra", "dadao", "nids", "a.py:Mine"])) == ["EXTRA", "DADAO", "NIDS", "a.py:Mine"]
 
 
+@pytest.mark.long
 def test_figures_latex_and_the_page_have_published_names(study):
     """This includes the scenario's own method, if fedsim has named it by its kind."""
     [table] = study.folder.rglob("*.tex")

@@ -157,7 +157,7 @@ def test_a_lack_of_memory_gets_advice(monkeypatch):
         result.predict("site0.csv")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_cached_module_is_not_used_for_another_run_in_its_folder(tmp_path):
     """Another process has replaced the run."""
     result = trained("module", label="ill", folder="run", problem={"activation": "tanh"})
@@ -174,7 +174,7 @@ class Blend(Ditto):
         return (model(inputs) + model(inputs, at=server)) / 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_scores_of_models_that_are_not_stored_get_a_warning(tmp_path):
     """These are a method's own prediction, its further models, and the best model's attributes."""
     sections = scenario("module", label="ill", problem={"partition": {"kind": "node", "held_out": 0.3}}) | FEDERATED

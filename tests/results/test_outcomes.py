@@ -77,6 +77,7 @@ def top_of(page):
     return " ".join(unescape(re.sub("<[^>]*>", " ", header)).split())
 
 
+@pytest.mark.long
 def test_every_outcome_has_a_case(study):
     """A new outcome fails here until the readers below are tried on it."""
     assert {run.outcome for run in study[0].runs} == set(OUTCOMES)

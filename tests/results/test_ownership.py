@@ -55,7 +55,7 @@ def from_elsewhere(made, to):
     return to / "out"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_copied_folder_runs_its_code_only_where_it_is_trusted(made, tmp_path):
     """Pictures, tables and the report need none of it; resume names it, and how to allow it; one is asked once."""
     folder = from_elsewhere(made, tmp_path)

@@ -82,7 +82,7 @@ def test_a_dash_stays_a_dash_and_two_hyphens_stay_two():
     assert escaped("a\N{EN DASH}b--c") == r"a\textendash{}b-{}-c"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.text(max_size=12))
 def test_no_character_of_a_name_is_a_command(name):
     """Without the commands that escape them, no special character is left, and braces are balanced."""

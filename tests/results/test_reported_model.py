@@ -77,6 +77,7 @@ def test_a_rebuilt_network_has_the_random_numbers_of_the_trained_one():
         assert log_loss(Y[TEST], result.predict_proba(X[TEST])) == pytest.approx(result.last("test_loss"), rel=1e-5)
 
 
+@pytest.mark.long
 def test_a_network_that_may_differ_from_the_trained_one_gets_a_warning():
     """The warning names the attribute. An instance with the same random numbers gets none."""
     data = (X[TRAIN], Y[TRAIN]), (X[TEST], Y[TEST])

@@ -164,6 +164,7 @@ def deviance(z, y):
     return y * (math.log(y) - z) - y + math.exp(z), math.exp(z) - y, math.exp(z)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_private", [False, True])
 def test_a_loss_that_is_nan_at_the_start_is_blamed_and_no_step(is_private):
     """`check` warns of it, a private run shows no label, and a run that records no loss still finishes."""
@@ -229,6 +230,7 @@ step, other_step = as_step(loss), as_step(other_loss)
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("key", ["loss", "step"])
 @pytest.mark.parametrize("form", ["file", "object"])
 def test_networks_are_only_ranked_by_the_same_loss(key, form, tmp_path):

@@ -120,7 +120,7 @@ def test_sparse_features_and_clusters_converge(method):
     np.testing.assert_allclose(result.model(), expected, atol=1e-7)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_plateau_is_no_reason_to_give_up():
     """Far from the minimiser, the gradient of the Huber loss is constant for thousands of rounds."""
     result = fit(data=(np.ones((120, 1)), Y + 2000), kind="linear", keys={"loss": {"kind": "huber", "delta": 1}})

@@ -140,6 +140,7 @@ def test_a_worker_that_outlives_its_study_keeps_no_optimum(monkeypatch):
     assert not os.path.exists(folder)
 
 
+@pytest.mark.long
 def test_the_workers_of_a_sweep_use_the_optimum_of_their_own_problem():
     """The cells differ in their penalty, and the seeds in their data."""
     large = TASK | {"problem": {"kind": "ridge", "l2": 0.1, "data": DATA | {"samples": 22_000, "dim": 50}}}

@@ -64,7 +64,7 @@ def test_each_edge_has_its_own_traffic(tmp_path):
     assert frames.bytes[-1].tolist() == [64 * pairs.count(sorted(edge)) for edge in frames.edges.tolist()]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_edges_of_a_live_run_add_up_to_its_bytes(tmp_path):
     """Each edge has carried whole exchanges of two models, also after a resume."""
     interrupted_run(BASE | LIVE, checkpoint={"every": 2}, folder=tmp_path, at=3)

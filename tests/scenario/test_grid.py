@@ -22,7 +22,7 @@ AXES = st.dictionaries(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(AXES)
 def test_a_grid_holds_every_combination_once(section):
     """The cells are the product of the axes, each point once, in the order of the file with the last axis fastest."""

@@ -62,6 +62,7 @@ def test_the_folder_repeats_a_run_with_labels(tmp_path):
     assert fedsim.run(run.folder / "scenario.yaml", folder=tmp_path / "again").digest == run.digest
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("owner", ["problem", "algorithm"])
 def test_the_weights_of_objects_go_to_the_clients_of_their_names(owner, tmp_path):
     """The nodes of a server have no names of their own."""

@@ -368,7 +368,7 @@ def test_the_digest_ignores_what_results_do_not_depend_on(tmp_path):
         pytest.param(
             "start: {value: [" + "1," * 1_000_000 + "]}",
             "s.yaml:8: start: more than 1,000,000 values in this file",
-            marks=pytest.mark.slow,
+            marks=pytest.mark.long,
         ),
     ],
     ids=["cells", "variants and seeds", "tuning", "seeds", "variants", "values"],
@@ -424,7 +424,7 @@ def test_the_shipped_schema_is_current():
     assert json.loads(FILE.read_text()) == json.loads(text())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_schema_accepts_all_that_is_shipped_and_rejects_typos():
     """Editors that read the schema show no error in a shipped scenario, and one under every misspelt key or kind."""
     jsonschema = pytest.importorskip("jsonschema")

@@ -9,13 +9,13 @@ def _forked_workers():
     """Here, a worker is a new interpreter, as it is for users."""
 
 
-@pytest.mark.parametrize("number", [8, 9, *(pytest.param(k, marks=pytest.mark.slow) for k in range(10, 14))])
+@pytest.mark.parametrize("number", [8, 9, *(pytest.param(k, marks=pytest.mark.long) for k in range(10, 14))])
 def test_generated_methods_equal_a_plain_loop(number):
     """Traits that begin in any round do what the code says, step by step, in a run and in a sweep, with any blocks."""
     methods.compare(number)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_generated_methods_have_their_own_results_in_a_worker():
     """The cell of a sweep has the digest of the single run."""
     methods.compare(14, in_worker=True)

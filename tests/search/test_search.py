@@ -208,7 +208,7 @@ REJECTED = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", FINISH)
 def test_combinations_that_are_easy_to_break_finish(name):
     """Each of them is accepted, and has all properties."""

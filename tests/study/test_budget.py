@@ -26,7 +26,7 @@ def _in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("cost", "budget", "more"),
     [("communications", 2000, {}), ("gradients_per_node", 400, {}), ("cluster_seconds", 60, {"cluster": CLUSTER})],

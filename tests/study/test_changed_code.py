@@ -108,7 +108,7 @@ def test_a_sweep_repeats_the_runs_whose_code_has_changed(way, tmp_path, capsys):
     fedsim.sweep(write(tmp_path, way, 4), folder="study", executor=Inline(lambda: pytest.fail("nothing has changed")))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_module_that_one_variant_imports_by_name_and_another_by_a_statement(tmp_path):
     """Both are repeated after an edit."""
     (tmp_path / "other.py").write_text(METHOD.format(top="from rules import FACTOR", inside=""))

@@ -60,7 +60,7 @@ def trials_of(study, variant):
     return [run for run in study.tuning.runs if run.facts.get("of") == variant]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_variant_that_always_raises_ends_early_with_its_error(folder):
     """It has seven trials and one reported run, the rival is tuned as usual, and nothing is called divergence."""
     (folder / "s.yaml").write_text(yaml.safe_dump(STUDY))
@@ -98,7 +98,7 @@ def test_a_plain_study_answers_for_the_other_variants_before_its_traceback(folde
         assert "saved    out" in done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_exception_of_large_steps_is_printed_once_and_ends_nothing(folder):
     """The search finds a step that works, and the command succeeds."""
     (folder / "s.yaml").write_text(yaml.safe_dump(STUDY | {"baselines": [], "seeds": 2}))
@@ -142,7 +142,7 @@ def test_a_job_continues_after_a_trial_that_raises(folder, kind, ranks):
     assert failed.facts["exception"].endswith(f"m.py, line {LINE}")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_search_over_a_range_ends_early_too(folder):
     """One generation suffices, and the error names the place."""
     sweep = {"algorithm.eta": {"log_uniform": [1e-4, 1]}}

@@ -138,7 +138,7 @@ def test_a_lost_task_is_replaced_while_its_batch_is_active(tmp_path, jobs):
     assert not list(tmp_path.glob("*/.task"))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_queue_full", [False, True])
 def test_a_failing_replacement_waits_for_the_next_batch(tmp_path, is_queue_full):
     """It is not submitted over and over, and the active task is not cancelled."""
@@ -167,7 +167,7 @@ def test_threads_are_no_executor(tmp_path):
         fedsim.sweep(GRID, folder=tmp_path, executor=threads)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("executor", [None, Inline()], ids=["here", "executor"])
 def test_the_keys_of_objects_are_tuned(tmp_path, executor):
     """Each cell equals the run of objects that were made with its values, also if the variants weigh differently."""
@@ -191,7 +191,7 @@ def test_the_keys_of_objects_are_tuned(tmp_path, executor):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_runs_are_reused_only_for_equal_objects(tmp_path):
     """The same network, also a new object or a used one, needs no run. Other data need new runs."""
 

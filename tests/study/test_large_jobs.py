@@ -84,6 +84,7 @@ def test_check_says_if_it_cannot_estimate_the_state():
     assert facts["spread"]["memory"] == [None, None]
 
 
+@pytest.mark.long
 def test_a_state_beyond_the_memory_is_refused_with_its_key(tmp_path):
     """`check`, a run and a study refuse it. A job of many ranks only needs the memory for their nodes."""
     with capped():
@@ -109,6 +110,7 @@ def test_too_wide_a_model_is_named():
         fedsim.check(TRACKING | {"topology": {"kind": "ring", "n": 10_000}}, problem=wide)
 
 
+@pytest.mark.long
 def test_check_does_not_create_the_models_of_a_state_that_is_too_large():
     """The models alone would fit into the memory. `--ranks`, which the refusal advises, must work."""
     with capped():

@@ -93,6 +93,7 @@ def test_the_error_has_the_whole_command_also_for_a_job():
     assert fedsim.load("my run").digest == fedsim.run(BOX).digest
 
 
+@pytest.mark.long
 def test_a_sweep_reuses_runs_in_spite_of_an_accepted_value(capsys):
     """It says that it reuses the runs of a black box. They keep a note, and another value still replaces them."""
     first = fedsim.sweep(GRID, folder="out")
@@ -129,6 +130,7 @@ def test_a_search_on_an_executor_notices_and_accepts_a_value():
         assert digest != repeated.digest == fedsim.sweep("search.yaml", folder="new").digest
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_text", [False, True])
 def test_a_script_notices_other_pretrained_weights(is_text):
     """The function of its model loads them, whether the script passes it or names it."""

@@ -197,7 +197,7 @@ def test_workers_take_the_visible_gpus_in_turn(monkeypatch):
     assert [worker.gpu for worker in (*workers, pool.start_worker(gpus))] == ["5", "2", "7", "2"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_objects_are_written_once_and_waiting_jobs_are_cancelled():
     """The first job simulates all runs. The second one never starts, and the tasks are small."""
 

@@ -30,7 +30,7 @@ def _in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("FEDSIM_CORES", "1")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_printed_command_reuses_the_first_tuning_and_shifts_the_others():
     """No two tunings share a seed or a start, and each reported run has the cell of its own tuning."""
     once = fedsim.run(TASK, variants=COPIES, folder="a study")

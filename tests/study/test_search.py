@@ -108,7 +108,7 @@ def test_a_repeated_search_needs_neither_runs_nor_optuna(searched, monkeypatch):
         fedsim.sweep(SEARCH, folder=searched.folder.with_name("without"))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_sampler_moves_towards_good_values_and_pruned_runs_can_return(tmp_path):
     """The second generation has step sizes beyond the best one of the first. Without halving, all cells end."""
     one = SEARCH | {"variants": None, "sweep": {"algorithm.eta": {"log_uniform": [1e-6, 0.1]}}}

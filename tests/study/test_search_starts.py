@@ -54,6 +54,7 @@ def test_plain_steps_follow_the_units_of_the_values(tmp_path, factor):
     assert study.axes["fedzo"]["algorithm.optimiser.step"].start == 0.01
 
 
+@pytest.mark.long
 def test_only_a_new_study_that_needs_the_scale_measures_it(tmp_path, capsys):
     """A check, a repeated command and Adam alone make no query. Changed code is measured again."""
     scenario = task(tmp_path, 1e6)

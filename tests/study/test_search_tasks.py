@@ -97,6 +97,7 @@ def outcome(study):
     return cells, study.facts["select"]["choices"], study.digest, study.tuning.digest
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("jobs", "waits"), [(None, [2, 2]), (1, [1, 1])])
 def test_a_study_waits_once_for_its_searches_and_once_for_its_reported_runs(alone, tmp_path, jobs, waits):
     """The progress counts every run, and no file of the tasks stays."""
@@ -129,6 +130,7 @@ def test_a_run_that_kills_every_task_ends_the_study_with_its_reason(tmp_path, st
     assert fedsim.sweep(SINGLE, folder=tmp_path, executor=Queue()).status == "finished"
 
 
+@pytest.mark.long
 def test_long_cells_keep_their_seeds_in_separate_tasks(alone, tmp_path, monkeypatch):
     """Both searches return, and each of their cells then has two tasks."""
     monkeypatch.setattr(in_worker, "LONG_CELL_SECONDS", 1e-4)
@@ -203,6 +205,7 @@ def test_searches_on_other_clusters_share_their_runs_in_one_task(tmp_path, start
     assert 2 * len(started) == len(study.cells)
 
 
+@pytest.mark.long
 def test_a_repeated_study_loads_no_cell_and_proposes_none(alone, tmp_path, started):
     """It does so again if a stored outcome is damaged, or if the question has changed."""
     shutil.copytree(alone.folder, tmp_path / "study")
@@ -223,6 +226,7 @@ def test_a_repeated_study_loads_no_cell_and_proposes_none(alone, tmp_path, start
     assert n_proposals(select=STUDY["select"] | {"trials": 2}) > 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("executor", [None, Queue()], ids=["here", "executor"])
 def test_no_outcome_outlasts_a_file_that_custom_code_loads(tmp_path, monkeypatch, executor):
     """All trials are repeated, although their names stay."""
@@ -237,6 +241,7 @@ def test_no_outcome_outlasts_a_file_that_custom_code_loads(tmp_path, monkeypatch
     assert digests(1).isdisjoint(digests(20))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("executor", [None, Queue()], ids=["here", "executor"])
 def test_no_outcome_keeps_a_failed_trial(tmp_path, started, executor):
     """`resume` and a repeated call try it again, and then have the result of a study without the error."""
@@ -247,6 +252,7 @@ def test_no_outcome_keeps_a_failed_trial(tmp_path, started, executor):
     assert outcome(again) == outcome(fedsim.run(SINGLE, folder=tmp_path / "plain"))
 
 
+@pytest.mark.long
 def test_a_search_with_the_objects_of_a_script_is_one_task_and_builds_each_problem_once(tmp_path):
     """Its runs have the data seeds 7 and 8, and the reported one 0. The command builds each once, to compare them."""
 
@@ -269,6 +275,7 @@ def test_a_search_with_the_objects_of_a_script_is_one_task_and_builds_each_probl
     assert queue.waits == [1, 1]
 
 
+@pytest.mark.long
 def test_workers_give_the_same_search(alone, tmp_path, monkeypatch):
     """Two local workers share the runs of each batch."""
     monkeypatch.setenv("FEDSIM_CORES", "2")
@@ -297,6 +304,7 @@ def test_two_ranks_give_the_same_search(alone, tmp_path):
         assert outcome(fedsim.load(tmp_path / "two")) == outcome(alone)
 
 
+@pytest.mark.long
 def test_a_study_with_custom_code_repeats_removed_trials(tmp_path, monkeypatch):
     """Neither the stored outcome nor the earlier list of trials may rely on them."""
     monkeypatch.chdir(tmp_path)

@@ -35,7 +35,7 @@ def task():
     return UNHASHED | {"baselines": {"tuned": PANELS, "task": load_study(UNHASHED).baselines["task"]}}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_each_panel_has_its_values_and_only_the_users_method_is_tuned(task, tmp_path, capsys):
     """The output names no baseline, the user's line stands out in both figures, and a resumed study is the same."""
     study = fedsim.run(task, overrides=[MINE], folder=tmp_path)

@@ -180,7 +180,7 @@ def test_a_killed_cell_is_played_again_and_never_taken_for_one_that_diverged(tmp
     assert again.facts["select"]["choices"][0]["failed"] == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_worker_ends_with_its_parent(tmp_path, monkeypatch):
     """When a sweep is killed, its workers save a checkpoint and exit."""
     monkeypatch.setenv("FEDSIM_CORES", "2")
@@ -243,7 +243,7 @@ def test_variants_are_picked_on_tuning_seeds_and_report_on_others(tuned):
         assert all(run.facts["cell"] == choice["cell"] for run in runs)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_selection_cannot_see_reporting_seeds(tuned, tmp_path):
     """With other reporting seeds the choice is the same, value for value."""
     other = fedsim.sweep(TUNED | {"seeds": [40, 41, 42]}, folder=tmp_path)
@@ -259,7 +259,7 @@ def test_a_wrong_limit_beside_a_budget_gets_its_message(limit):
         load_study(study)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_selection_by_what_was_spent_and_by_the_highest(tmp_path):
     """`at` takes the last value observed within the amount; a metric where more is better is maximised."""
     early = TUNED | {"select": {"metric": "loss", "seeds": 2, "at": {"gradients": 30}}}

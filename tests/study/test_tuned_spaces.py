@@ -16,7 +16,7 @@ PROBLEM = {"kind": "quadratic", "dim": 3, "condition": 10}
 TO_TARGET = {"to": "distance=1e-4", "cost": "communications"}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("topology", "baselines", "trials"),
     [
@@ -123,7 +123,7 @@ class Descent(fedsim.SyncAlgorithm):
         return State(await fedsim.Mix(s.x - self.rate * f.gradient(s.x, self.sample, rng)))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_custom_class_tries_a_cosine_step(tmp_path):
     """Such a trial equals a run with the listed steps of the formula."""
     study = fedsim.run(RECORDS, algorithm=Descent(0.1, fedsim.Sampling(1)), folder=tmp_path / "a")

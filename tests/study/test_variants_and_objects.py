@@ -142,7 +142,7 @@ def test_settings_that_a_variant_lost_with_the_kind_are_named(tmp_path):
     assert read_pending_run(tmp_path).warnings == scenario.warnings
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_variants_may_be_objects(tmp_path):
     """Each is played as if it were given alone; resume takes them back by variant, to the same digest."""
     graphs = {"ring": nx.cycle_graph(9), "torus": nx.grid_2d_graph(3, 3, periodic=True)}

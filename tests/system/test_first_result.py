@@ -43,7 +43,7 @@ print(doubled(21))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_one_process_compiles_a_kernel_for_the_others(tmp_path, is_killed):
     """A second one waits, and reads the result. If the first one is killed, the second one compiles."""

@@ -36,7 +36,7 @@ def scenario(tmp_path):
     return path
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_mpi
 def test_one_scenario_by_three_launchers_is_found_the_same(scenario, monkeypatch):
     """Each entry is a separate job. Equal digests and metrics end with exit code 0."""
@@ -143,7 +143,7 @@ def playing(place: str) -> list[str]:
     return [line for line in found if place in line and "fedsim run" in line]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_mpi
 def test_secure_noise_is_compared_with_a_seed_and_no_model_is_written(tmp_path, monkeypatch, capsys):
     """The study also has a variant without privacy, and asks for checkpoints."""

@@ -27,7 +27,7 @@ def test_constants_are_those_of_the_rates_by_edge(keys):
         assert 2 * result.chi1 * result.chi2 == pytest.approx(1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_run_uses_the_result(tmp_path):
     """The digest equals that of the section. Changed values are used as they are, and another graph is an error."""
     result = fedsim.gossip_rates(GRAPH)

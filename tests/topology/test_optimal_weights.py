@@ -93,6 +93,7 @@ def test_too_large_graphs_are_rejected_before_any_dense_matrix(kind, graph):
         tracemalloc.stop()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "sections",
     [

@@ -184,7 +184,7 @@ def test_prune_and_resolve(text):
     assert pruned.communications <= whole.communications * (1 + 1e-9)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("seed", "set"), [(4, "node_rate"), (4, "node_bandwidth"), (5, "node_rate")])
 def test_costs_and_caps_of_six_decades_still_get_an_answer(seed, set):
     """Where cvxpy certifies little or fails, or rounding ends the interior point early, `auto` answers all the same."""
@@ -206,7 +206,7 @@ def test_quickstart_graph_saves_more_than_half():
     assert sdp.solver == "interior_point"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_large_dense_graphs_get_a_value_and_an_honest_gap():
     """With more edges than the interior point's matrices can hold the answer still carries a certificate."""
     topology = build("random_geometric:130,0.6,1")
@@ -217,7 +217,7 @@ def test_large_dense_graphs_get_a_value_and_an_honest_gap():
     assert rates.gap < 0.02
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_dense_graph_is_certified():
     """100 nodes and 2,400 edges: below 1 %."""
     rates = rates_of_kind(build("random_geometric:100,0.5,3"))

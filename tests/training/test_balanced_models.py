@@ -375,6 +375,7 @@ def job_with_micro_batches(rank, rule):
     return maxvio, biases(balancers), biases(resumed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", [{"bias_rule": "quantile"}, {"bias_rule": CUSTOM_RULE, "bias_update_rate": 0.03}])
 def test_limited_groups_and_micro_batches_are_balanced_on_two_processes(rule, tmp_path):
     """Both ranks get the same biases for a DeepSeek-V3, and a saved model continues with the same steps."""

@@ -54,7 +54,7 @@ def on_both_devices(rank):
     return results
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_state_is_on_the_device_of_the_model(tmp_path):
     """Two processes train, save and continue there, also if the model is moved after its optimiser exists."""
     for results in returned(on_both_devices, 2, tmp_path):

@@ -105,7 +105,7 @@ def dadao_with_a_sleeping_rank(rank):
     return distance, *(state["fedsim"]["arrays"]["pacing"].tolist() for state in (first, second))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_sleeping_rank_gets_a_larger_weight(tmp_path):
     """The first steps give the weights, with which DADAO converges. A resumed loop keeps them, but warns."""
     distances, before, after = zip(*returned(dadao_with_a_sleeping_rank, 3, tmp_path), strict=True)
@@ -162,7 +162,7 @@ def schedules_and_links(rank):
     return shared_schedule(rank), distant_ranks(rank)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_loop_shares_its_schedule_and_stretches_its_unit(tmp_path):
     """A fast rank follows the schedule of the slow one, or gets a warning. The unit suits the measured links."""
     for (of_slow, of_fast), unit in returned(schedules_and_links, 2, tmp_path):
@@ -188,7 +188,7 @@ def all_methods(rank):
     return {"dadao": dadao(rank)} | {kind: constant_gradients(rank, kind) for kind in ("gossip_sgd", "a2cid2")}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_three_processes_gossip_while_they_compute(tmp_path):
     """DADAO finds the optimum through a checkpoint. In the others, fast ranks take more steps, and none is lost."""
     ranks = returned(all_methods, 3, tmp_path)

@@ -151,6 +151,7 @@ def clipped(lightning, precision, uses_fedsim):
     return flat(module)
 
 
+@pytest.mark.long
 def test_a_single_process_repeats_its_epoch_and_clips(tmp_path):
     """Its loader shuffles with the global generator. In mixed precision, both packages clip as with torch's SGD."""
     pytest.importorskip("lightning")

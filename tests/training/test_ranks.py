@@ -111,6 +111,7 @@ def fedavg_by_hand():
     return flat(model)
 
 
+@pytest.mark.long
 def test_a_script_with_its_own_process_group(tmp_path):
     """Without a launcher, the ranks still train together. Wrappers, loaders and an overflow have the stated effects."""
     ranks = returned(script_with_group, 3, tmp_path, free_port(), launcher=False)
@@ -154,6 +155,7 @@ def troubled(rank, trouble, algorithm):
 GOSSIP = {"kind": "gossip_sgd", "lr": 0.1}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("trouble", "algorithm", "message"),
     [
@@ -181,6 +183,7 @@ def accelerated(rank):
     return flat(model)
 
 
+@pytest.mark.long
 def test_accelerated_mixing_gives_the_model_of_a_simulation(tmp_path):
     """Plain mixing gives another one."""
     models = torch.stack(returned(accelerated, 3, tmp_path))
@@ -223,6 +226,7 @@ def open_robust_round(rank):
     return torch.stack([local, flat(model)])
 
 
+@pytest.mark.long
 def test_an_evaluation_within_a_robust_round_has_the_median_of_the_local_models(tmp_path):
     local, shown = torch.stack(returned(open_robust_round, 3, tmp_path)).unbind(dim=1)
     torch.testing.assert_close(shown, local.median(dim=0).values.expand(3, -1))

@@ -84,6 +84,7 @@ def all_loops(rank):
     return with_transformers(rank), with_lightning(rank), plain_loop(rank)
 
 
+@pytest.mark.long
 def test_trainers_equal_the_plain_loop(tmp_path):
     """With accumulation, each rank has the model of its node, and these models differ."""
     pytest.importorskip("accelerate")
@@ -156,6 +157,7 @@ def with_unequal_texts(rank):
     return results
 
 
+@pytest.mark.long
 def test_only_methods_that_average_every_gradient_weigh_the_ranks_by_their_tokens(tmp_path):
     """FedAvg averages the models of separate loops, and its local steps gather nothing, not even for logs."""
     pytest.importorskip("accelerate")
@@ -202,6 +204,7 @@ def warnings_of_lightning(rank):
     return counts
 
 
+@pytest.mark.long
 def test_the_limits_of_lightning_are_named(tmp_path):
     """Rank 0 warns of its broadcasts if the method needs none, and versions that resume wrongly are rejected."""
     pytest.importorskip("lightning")

@@ -259,6 +259,7 @@ def all_habits(rank):
     return len(HABITS)
 
 
+@pytest.mark.long
 def test_habits_give_the_result_of_torch_or_an_error(tmp_path):
     """Both ranks pass the assertions of every habit."""
     pytest.importorskip("datasets")
@@ -285,6 +286,7 @@ def warnings_of_three_ranks(rank):
     return [str(warning.message)[:15] for warning in caught]
 
 
+@pytest.mark.long
 def test_a_job_says_once_how_it_differs_from_its_description(tmp_path):
     """A subgroup is no node, a delay overlaps nothing, and some messages are longer than counted."""
     of_all = ["algorithm.delay", "after its first"]

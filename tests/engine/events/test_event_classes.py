@@ -91,7 +91,7 @@ def test_every_event_and_node_has_its_own_numbers():
     assert len(set(shared)) == exchanges > 10
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_method_with_rng_is_reproducible(tmp_path):
     """It passes the checks, gets no note, and can be resumed."""
     assert not fedsim.testing.check(Noisy()).notes

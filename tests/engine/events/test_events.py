@@ -238,7 +238,7 @@ class ClippedMomentum(EventAlgorithm):
         return {"x": v["x"] + (other - own) / 2, "b": v["b"]}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_nonlinear_algorithm_is_played_and_converges():
     """Gossip with momentum and clipping, which no table can state, comes closer to the optimum by the plain loop."""
     problem, topology = random_squares(7, 3, records=6), ring(7)

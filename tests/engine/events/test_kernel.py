@@ -129,7 +129,7 @@ def test_the_optimum_is_a_fixed_point():
     assert float((run.outputs() - x).abs().max()) < 1e-11
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_dadao_converges_on_a_torus_as_its_theorem_says():
     """The distance falls below the theorem's bound, and to 1e-9."""
     problem, side = random_squares(16, 3), 4

@@ -58,7 +58,7 @@ def test_waves_are_chosen_where_nothing_is_compiled():
     assert np.allclose(state(batched)["v"], state(compiled)["v"], rtol=1e-11, atol=1e-12)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_single_precision_keeps_its_width():
     """A float32 problem is played in float32 rows, with the bits of the plain loop, and half the bytes."""
     double = random_squares(7, 5)

@@ -210,6 +210,7 @@ def test_a_mask_is_no_list_of_coordinates(key):
     assert fedsim.run(scenario(problem | {"dim": 2, key: [0, 1]}, rounds=1)).status == "finished"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize("has_gradients", [True, False])
 def test_a_function_has_the_gradient_mode_of_the_caller(workers, has_gradients):
@@ -252,7 +253,7 @@ FUNCTION = {"kind": "function", "function": "training.py:trained", "dim": 2, "st
 PROJECTED = {"function": "training.py:plain", "constraints": {"kind": "projection", "function": "training.py:project"}}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "problem",
     [

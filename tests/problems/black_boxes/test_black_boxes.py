@@ -144,7 +144,7 @@ def test_no_classifier_is_trained_twice(monkeypatch):
     assert [n_trained(2), n_trained(2), n_trained()] == [0, 0, 1]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_attack_succeeds_within_a_budget(attack, tmp_path):
     """FZooS misleads the mean of the classifiers; the run says at which query."""
     run = fedsim.run(
@@ -322,7 +322,7 @@ def test_a_client_without_any_value_ends_the_run(tmp_path):
         answers(own(tmp_path, "return 1 / 0", n=2), 10, node=1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:.*further failures")
 def test_functions_that_crash_or_hang_take_nothing_along(tmp_path):
     """With a time limit, functions run in separate processes. The other values are kept, and the next ones arrive."""
@@ -370,7 +370,7 @@ def f(x, node):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:.*raised ValueError")
 def test_methods_live_with_gaps(tmp_path):
     """A quarter of all evaluations fails: every method still finds the minimum, and counts what failed."""

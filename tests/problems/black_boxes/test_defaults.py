@@ -128,7 +128,7 @@ def test_an_object_also_keeps_its_options_under_the_preset_of_the_authors_code()
     assert (algorithm.clip, algorithm.safeguard) == (True, True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("method", [{"kind": "fzoos"}, FZooS()], ids=["section", "object"])
 def test_a_search_starts_from_the_preset(method):
     select = SELECT | {"trials": 2, "seeds": [1]}

@@ -46,7 +46,7 @@ def test_a_method_reaches_the_best_point_outside_of_a_failing_region(method, reg
     assert value - REGIONS[region][1] ** 2 < 0.005
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::fedsim.FedsimWarning")
 @pytest.mark.parametrize("method", METHODS)
 def test_the_steps_after_failures_do_not_depend_on_the_blocks(method):

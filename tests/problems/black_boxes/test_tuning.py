@@ -426,7 +426,7 @@ def test_a_program_has_one_digest_alone_and_under_launchers(launcher, tmp_path):
 # Small budgets
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("method", [FZooS, FZooSGossip])
 def test_the_preset_finds_a_minimum_with_few_queries(method):
     """With 100 calls for each site it is near, from a scenario and from Python alike, and given options stand."""

@@ -167,7 +167,7 @@ def test_local_layers_stay_with_their_node(tmp_path):
         play(tmp_path / "wrong", fedsim.Network(network(), TRAIN, local=["heed"]))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::fedsim.FedsimWarning")
 @pytest.mark.parametrize(
     ("topology", "expected"),
@@ -286,7 +286,7 @@ def sentences():
     return {"input_ids": tokens, "attention_mask": mask}, ((tokens < 5) * mask).mean(axis=1) > mask.mean(axis=1) / 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_adapters_of_a_transformer_are_all_that_is_trained_and_sent(tmp_path):
     """On 4 nodes a node's row is its adapters and head; the frozen body exists once, on disk, too, and comes back."""
     records = inputs, labels = sentences()

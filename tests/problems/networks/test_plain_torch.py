@@ -137,7 +137,7 @@ def test_a_model_trains_as_in_plain_torch(name, method, tmp_path):
     compare(MODELS[name], method, tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")
 @pytest.mark.parametrize("method", ["fedavg", "dsgd"])
 @pytest.mark.parametrize("name", OF_LIBRARIES)

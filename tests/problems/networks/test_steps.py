@@ -184,7 +184,7 @@ def test_partitions_by_label_equal_those_of_the_short_form(records, label):
         {"kind": "moon", **LOCAL},
         {"kind": "fedproto", **LOCAL},
         {"kind": "scaffold", **LOCAL},
-        pytest.param({"kind": "dp_sgd", "eta": 0.1, "clip_grad": 0.5}, marks=pytest.mark.slow),
+        pytest.param({"kind": "dp_sgd", "eta": 0.1, "clip_grad": 0.5}, marks=pytest.mark.long),
         {"kind": "fedzo", **LOCAL},
     ],
     ids=lambda algorithm: algorithm["kind"],

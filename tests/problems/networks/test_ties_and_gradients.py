@@ -95,7 +95,7 @@ def test_a_network_without_a_gradient_is_an_error_with_its_likely_cause(is_train
         trained(Detached(4, 4).double().train(is_training), algorithm)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_method_on_values_needs_no_gradient():
     losses = trained(Detached(4, 4).double(), {"kind": "fedzo"}).metrics.loss
     assert losses.iloc[-1] < losses.iloc[0]

@@ -83,7 +83,7 @@ def test_a_note_says_that_only_some_methods_return_their_best_point(tmp_path, re
         assert ("set returned: last for a." in str(notes)) == (returned == "best")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_axis_of_epsilon_names_delta(tmp_path):
     """This holds for both axes of curves, and for a figure across privacy budgets."""
     study = fedsim.run(

@@ -194,7 +194,7 @@ def test_the_caption_names_who_needs_less(tmp_path):
     assert "To reach a loss of 1, A needs 10 bytes" in shown
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_same_results_give_the_same_files(many, tmp_path):
     """SVG and PDF are equal byte for byte when drawn again: no dates, no random names."""
     first = many.plot(out=tmp_path / "a", metric="loss", against="bytes")

@@ -177,7 +177,7 @@ def test_directions_are_kept_on_request(tmp_path):
         rates_of_kind(topology, "uniform")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(
     n=st.integers(2, 7),
     seed=st.integers(0, 10_000),
