@@ -365,3 +365,80 @@ def test_an_exponential_schedule_equals_that_of_torch():
         for lr in (steps, {"kind": "exponential", "from": 0.1, "factor": 0.9})
     ]
     assert losses[0] == pytest.approx(losses[1], rel=1e-14)
+
+
+@dataclass(frozen=True, kw_only=True)
+class LookAhead(FedAvg):
+    """FedACG, whose clients get the look-ahead model in place of the server's."""
+
+    variables = {"m": Shared}
+
+    def train_clients(self, s, k, f, rng):
+        return super().train_clients(replace(s, x=s.x + 0.85 * s.m), k, f, rng)
+
+    def direction(self, s, x, local):
+        return local.gradient(x) + 0.5 * (x - s.x)
+
+    def target(self, s, received, f):
+        return s.x + received[0], {"m": received[0]}
+
+
+@dataclass(frozen=True, kw_only=True)
+class StoresLookAhead(FedAvg):
+    """The same method, whose state has the look-ahead model."""
+
+    variables = {"m": Shared}
+    direction = LookAhead.direction
+
+    def target(self, s, received, f):
+        m = 0.85 * s.m + received[0]
+        return s.x + received[0] + 0.85 * m, {"m": m}
+
+    def local_model(self, s, f):
+        return s.x - 0.85 * s.m
+
+
+class WithFinalModel(StoresLookAhead):
+    local_model = FedAvg.local_model
+
+    async def final_model(self, s, f):
+        return s.x - 0.85 * s.m
+
+
+class Centres(fedsim.Problem):
+    n, dim, records = 4, 2, np.zeros(4, np.int64)
+    centres = torch.tensor([[1.0, 2], [3, -1], [0, 4], [2, 3]], dtype=torch.float64)
+
+    def gradient(self, x, nodes, batch=None):
+        return x - self.centres[nodes]
+
+    def loss(self, x, nodes):
+        return (x - self.centres[nodes]).square().sum(1) / 2
+
+
+@pytest.mark.parametrize("method", [LookAhead, StoresLookAhead, WithFinalModel])
+def test_all_forms_of_a_look_ahead_equal_a_plain_loop(method):
+    """`direction` sees the state that `train_clients` passes on, and an output model with one row stands for all."""
+    centres = Centres.centres.numpy()
+    x = m = np.zeros(2)
+    for _ in range(3):
+        local = ahead = x + 0.85 * m
+        for _ in range(2):
+            local = local - ETA * (local - centres + 0.5 * (local - ahead))
+        x, m = local.mean(0), local.mean(0) - x
+    result = fedsim.run(
+        topology={"kind": "server", "n": 4}, problem=Centres(), algorithm=method(**STEPS), schedule={"horizon": 3}
+    )
+    np.testing.assert_allclose(result.model(), x, rtol=1e-12)
+    assert result.last("loss") == pytest.approx(np.square(x - centres).sum(1).mean() / 2, rel=1e-12)
+
+
+def test_an_output_model_without_rows_is_an_error():
+    """A vector in place of rows would be read as the models of `dim` nodes."""
+
+    class Flat(StoresLookAhead):
+        def local_model(self, s, f):
+            return s.x[0]
+
+    with pytest.raises(fedsim.FedsimError, match=r"has the shape \[5\]. Return a tensor with a row for each node"):
+        fedsim.run(**SMALL, algorithm=Flat(**STEPS))

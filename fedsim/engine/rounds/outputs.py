@@ -95,8 +95,8 @@ class Outputs:
             models = self._models_of_clients(blocks, algorithm)
         else:
             readable = self._readable(blocks) if self._has_local_model else blocks
-            parts = list(map(algorithm.local_model, readable, self._oracles))
-            models = self._completed([x.detach() if x.requires_grad else x for x in parts])
+            parts = map(algorithm.local_model, readable, self._oracles)
+            models = self._completed(list(map(_row_for_each_node, parts, self._oracles)))
         self._undo_changes_to_modules()
         return models
 
@@ -138,7 +138,7 @@ class Outputs:
         """Return the results of `local_model`. If it returns the server's model, all clients use that one."""
         parts = []
         for _, state, oracle in self._ranges(blocks):
-            x = algorithm.local_model(state, oracle).detach()
+            x = _row_for_each_node(algorithm.local_model(state, oracle), oracle)
             if states.is_shared(x, blocks[0]):
                 return self._models_of_server(x)
             parts.append(self._off_device(x))
@@ -150,7 +150,7 @@ class Outputs:
             parts = drive(list(map(compute, self._readable(blocks), self._oracles)), self._run.network)
         for discard_steps in self._features.hooks.discard_steps:
             discard_steps()
-        return self._completed(parts)
+        return self._completed(list(map(_row_for_each_node, parts, self._oracles)))
 
     def _computed_models(self, blocks: Sequence[Any], compute: Model) -> Models:
         """Return the models that a function computes. A plain one may train, and so change the buffers."""
@@ -162,15 +162,12 @@ class Outputs:
         for rows, state, oracle in self._ranges(blocks):
             stored = layers_and_buffers.between(rows.start, rows.stop)
             tuning_oracle = self._fine_tuning_oracle(oracle.nodes, stored)
-            x = compute(state, tuning_oracle).detach()
-            if x.dim() != 2 or len(x) not in (1, len(stored)) or x.shape[1] not in (dim, stored.shape[1]):
-                raise RunError(
-                    f"algorithm: a model has the shape {list(x.shape)}. Return {dim} parameters for each node, "
-                    "or one row for all"
-                )
+            x = _row_for_each_node(compute(state, tuning_oracle), oracle)
+            if x.shape[1] not in (dim, stored.shape[1]):
+                raise RunError(f"algorithm: a model has the shape {list(x.shape)}. Return {dim} parameters in each row")
             if states.is_shared(x, blocks[0]) and (len(x) == 1 or x.stride(0) == 0):
                 return self._models_of_server(x)
-            whole = tuning_oracle.whole(x) if x.shape[1] == dim else x.expand(len(stored), -1)
+            whole = tuning_oracle.whole(x) if x.shape[1] == dim else x
             parts.append(self._off_device(whole))
         return self._as_models(parts)
 
@@ -283,3 +280,13 @@ class Outputs:
         if self._are_large or not parts[0].is_cpu:
             return RowBlocks(parts)
         return torch.cat(parts) if self._needs_copy else joined(parts)
+
+
+def _row_for_each_node(x: torch.Tensor, oracle: BlockOracle) -> torch.Tensor:
+    """Return the models that a function has computed for a block. A single row stands for all of its nodes."""
+    n_rows = len(oracle.nodes)
+    if not isinstance(x, torch.Tensor) or x.dim() != 2 or len(x) not in (1, n_rows):
+        found = f"has the shape {list(x.shape)}" if isinstance(x, torch.Tensor) else f"is {type(x).__name__}"
+        raise RunError(f"algorithm: a model {found}. Return a tensor with a row for each node, or one row for all")
+    x = x.detach() if x.requires_grad else x
+    return x if len(x) == n_rows else x.expand(n_rows, -1)
