@@ -253,3 +253,28 @@ def test_a_stored_study_keeps_its_recipe(tmp_path):
     }
     methods = [run.make_algorithm() for run in study.runs]
     assert {(each.clip, each.optimiser.momentum) for each in methods} == {(None, 0)}
+
+
+@pytest.mark.parametrize("step", ["{}", '{"lr": Around(0.1)}', "super().search_space(scales)"])
+def test_a_declared_space_tunes_the_step_like_those_of_the_rivals(step, tmp_path):
+    """The step gets its axis and its decay, whether the space leaves it out, calls it `lr`, or extends FedAvg's."""
+    (tmp_path / "mine.py").write_text(
+        f"""
+from dataclasses import dataclass
+from fedsim import Around
+from fedsim.algorithms.fedavg import FedAvg
+
+@dataclass(frozen=True, kw_only=True)
+class Mine(FedAvg):
+    beta: float = 0.1
+
+    @classmethod
+    def search_space(cls, scales):
+        return {step} | {{"beta": Around(0.1)}}
+"""
+    )
+    algorithm = {"kind": "mine.py:Mine", "local_steps": 2, "batch": BATCH}
+    tuned = {"topology": SERVER, "algorithm": algorithm, "baselines": ["fedavg"], "select": {"metric": "loss"}}
+    axes = load_study(SCENARIO | tuned, base=tmp_path).axes
+    assert {*axes["Mine"]} == {*axes["fedavg"], "algorithm.beta"}
+    assert axes["Mine"]["algorithm.optimiser.step.decay"] == axes["fedavg"]["algorithm.optimiser.step.decay"]
