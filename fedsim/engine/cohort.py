@@ -153,8 +153,7 @@ class Cohort:
 
     def partial_sums(self, values: NDArray) -> NDArray:
         """Return the sum of each of this rank's tiles that has clients, `[tiles, d]`. `values` is overwritten."""
-        for into, other in self.additions.levels:
-            _add(values, into, other)
+        _add(values, self.additions.into, self.additions.other)
         return values[self.additions.roots]
 
     def whole(self, sums: torch.Tensor) -> torch.Tensor:
@@ -201,23 +200,10 @@ class Cohort:
             level 1    subtrees of 4 leaves    4 and 6 share one: c4 += c6
             level 2    subtrees of 8 leaves    1 and 4 share one: c1 += c4
         """
-        # These three arrays have an entry for each client that is left, by ascending position.
         rank = self._layout.rank
-        positions = self._positions[self._running[rank] : self._running[rank + 1]]
-        rows = np.argsort(self._work_order)
-        tiles = self._tiles[rank]
-        heights = np.repeat([tile.height for tile in tiles], [tile.n_clients for tile in tiles])
-
-        levels = []
-        for level in range(int(heights.max(initial=0))):
-            subtree = positions >> (level + 1)
-            left = np.flatnonzero((subtree[:-1] == subtree[1:]) & (level < heights[:-1]))
-            if len(left):
-                levels.append((rows[left], rows[left + 1]))
-                stays = np.ones(len(rows), bool)
-                stays[left + 1] = False
-                rows, positions, heights = rows[stays], positions[stays], heights[stays]
-        return _Additions(levels, roots=rows)
+        positions = self._positions[self._running[rank] : self._running[rank + 1]].astype(np.int64)
+        heights_and_counts = np.array([(tile.height, tile.n_clients) for tile in self._tiles[rank]], np.int64)
+        return _Additions(*_pairs(positions, np.argsort(self._work_order), heights_and_counts.reshape(-1, 2)))
 
 
 class _Tile(NamedTuple):
@@ -238,11 +224,14 @@ class _Additions(NamedTuple):
     """A plan for summing rows in a binary tree, in place.
 
     Attributes:
-        levels: for each level of the tree, the rows to add to and the rows to add.
+        into, other: the rows to add to and the rows to add, in the order of the additions.
+        levels: the level of the tree for each addition, ascending. The additions of a level are independent.
         roots: the rows that finally hold the sum of each tile.
     """
 
-    levels: list[tuple[Ints, Ints]]
+    into: Ints
+    other: Ints
+    levels: Ints
     roots: Ints
 
 
@@ -277,8 +266,40 @@ def _overlaps(bounds: Ints, rank: int, other_bounds: Ints) -> Ints:
 
 
 @njit(cache=True)
+def _pairs(positions, rows, tiles):  # pragma: no cover - compiled
+    """Return the fields of `_Additions` for clients with these ascending `positions` and `rows`, which it overwrites.
+
+    `tiles [tiles, 2]` has the height of each tile, and its number of clients.
+    """
+    n_clients = len(rows)
+    heights = np.empty(n_clients, np.int64)
+    client = largest_height = 0
+    for tile in range(len(tiles)):
+        largest_height = max(largest_height, tiles[tile, 0])
+        for _ in range(tiles[tile, 1]):
+            heights[client] = tiles[tile, 0]
+            client += 1
+
+    into, other, levels = np.empty(n_clients, np.int64), np.empty(n_clients, np.int64), np.empty(n_clients, np.int64)
+    n_pairs = 0
+    # The first `n_clients` entries of `positions`, `rows` and `heights` belong to the clients that are left.
+    for level in range(largest_height):
+        n_left = 0
+        for client in range(n_clients):
+            shares_subtree = n_left > 0 and positions[client] >> (level + 1) == positions[n_left - 1] >> (level + 1)
+            if shares_subtree and level < heights[n_left - 1]:
+                into[n_pairs], other[n_pairs], levels[n_pairs] = rows[n_left - 1], rows[client], level
+                n_pairs += 1
+            else:
+                positions[n_left], rows[n_left], heights[n_left] = positions[client], rows[client], heights[client]
+                n_left += 1
+        n_clients = n_left
+    return into[:n_pairs], other[:n_pairs], levels[:n_pairs], rows[:n_clients]
+
+
+@njit(cache=True)
 def _add(values, into, other):  # pragma: no cover - compiled
-    """Add rows `other` of `values [rows, d]` to rows `into`."""
+    """Add rows `other` of `values [rows, d]` to rows `into`, in this order."""
     for begin in range(0, values.shape[1], COLUMNS_PER_PASS):
         for pair in range(len(into)):
             target = values[into[pair], begin : begin + COLUMNS_PER_PASS]

@@ -42,9 +42,9 @@ def _linear_layer(inputs: int, outputs: int, initial: str, generator: torch.Gene
     else:  # torch's default
         weight = (2 * torch.rand(outputs, inputs, generator=generator, dtype=torch.float64) - 1) * scale
         bias = (2 * torch.rand(outputs, generator=generator, dtype=torch.float64) - 1) * scale
-    # On the meta device, the layer draws no random numbers and has no values. Its parameters are replaced, because
-    # allocating them with `layer.to_empty` would import much of torch's compiler.
-    layer = torch.nn.Linear(inputs, outputs, device="meta", dtype=torch.float64)
+    # torch's own initial values must not advance the global generator. The meta device would import SymPy.
+    with torch.random.fork_rng(devices=[]):
+        layer = torch.nn.Linear(inputs, outputs, device="cpu")
     layer.weight = torch.nn.Parameter(weight)
     layer.bias = torch.nn.Parameter(bias)
     return layer
