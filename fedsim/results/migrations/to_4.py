@@ -13,8 +13,7 @@ if TYPE_CHECKING:
 
 
 def run(facts: Facts, files: Files) -> Facts:
-    facts = curves_of_3.run(facts)
-    return facts
+    return curves_of_3.run(facts)
 
 
 def study(facts: Facts, runs: Callable[[], list[Facts]]) -> Facts:
@@ -33,5 +32,4 @@ def preparation(content: Facts) -> Facts:
 def with_defaults(sections: dict[str, Any], base: Path) -> dict[str, Any]:
     """Return the sections of one run, with the old value of each changed default that they do not set."""
     sections = tables_of_3.with_defaults(sections)
-    sections = norms_of_3.with_defaults(sections)
-    return sections
+    return norms_of_3.with_defaults(sections)
