@@ -236,12 +236,13 @@ def command_line_page() -> str:
     command = typer.main.get_command(app)
     with typer.Context(command, info_name="fedsim") as context:
         text = get_docs_for_click(obj=command, ctx=context, name="fedsim")
-    for name, subcommand in (command.commands | command.commands["data"].commands).items():
-        # typer cuts the descriptions in this list after some words. Show the whole first sentence.
-        sentence = " ".join(subcommand.help.split()).partition(". ")[0].removesuffix(".")
-        anchor = name if name in command.commands else f"data-{name}"
-        line = f"* [`{name}`](#fedsim-{anchor}): {sentence}."
-        text = re.sub(rf"^\* `{name}`: .*$", lambda _, line=line: line, text, flags=re.MULTILINE)
+    # Each command's section describes it, so the list at the top only has the groups of `--help`.
+    groups: dict[str, list[str]] = {}
+    for name, subcommand in command.commands.items():
+        groups.setdefault(subcommand.rich_help_panel, []).append(f"[`{name}`](#fedsim-{name})")
+    overview = "".join(f"* {title}: {', '.join(links)}.\n" for title, links in groups.items())
+    text = re.sub(r"(?<=\*\*Commands\*\*:\n\n)(\* .*\n)+", overview, text, count=1)
+    text = re.sub(r"\*\*Commands\*\*:\n\n\* `get`.*\n\n", "", text)
     # Every command has `--help`, so only the first list names it.
     first, option, rest = text.partition("* `--help`: Show this message and exit.\n")
     text = first + option + rest.replace(option, "").replace("**Options**:\n\n\n", "")

@@ -22,8 +22,7 @@ def mlp(
 ) -> torch.nn.Sequential:
     """A multi-layer perceptron (`mlp`), or a single linear layer (`softmax`).
 
-    In scenarios, the keys `hidden`, `activation` and `initial` of the problem describe the layers. The initial weights
-    only depend on `seed`. Global generators are not used.
+    The initial weights only depend on the seed.
     """
     generator = torch.Generator().manual_seed(seed)
     layers: list[torch.nn.Module] = []
