@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -114,7 +114,8 @@ def _softmax_hessian(features: Vector, probabilities: Vector) -> Vector:
     # `b = [B_0, B_1, ...]` has these matrices side by side, `[records, classes * d]`.
     b = (probabilities[:, :, None] * features[:, None, :]).reshape(n_records, -1)
     diagonal_blocks = np.split(b.T @ features, n_classes)  # `B_k' A` for each class k
-    return block_diag(*diagonal_blocks) - b.T @ b
+    # pyright would need ten minutes to infer the result from SciPy's source.
+    return cast(Any, block_diag)(*diagonal_blocks) - b.T @ b
 
 
 def _newton(
