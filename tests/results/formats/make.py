@@ -126,6 +126,20 @@ RUNS = {
         "schedule": {"horizon": "3 epochs"},
         "record": {"every": 4, "metrics": ["train_loss", "loss"]},
     },
+    # It is interrupted below its peak, to which its corrections refer.
+    "below-peak": {
+        "topology": {"kind": "ring", "n": 5},
+        "problem": RIDGE,
+        "algorithm": {"kind": "nids", "eta": {"kind": "exponential", "from": 0.05, "factor": 0.9}},
+        "schedule": {"horizon": 12},
+    },
+    # Its models have weights for gaps, and it samples a share of the clients.
+    "marked": {
+        "topology": {"kind": "server", "n": 7},
+        "problem": {"kind": "logistic", "l2": 0.1, "data": {**SITES, "missing": "mark", "missing_values": [-999]}},
+        "algorithm": {"kind": "fedsam", "participants": 0.5, **LOCAL_STEPS},
+        "schedule": {"horizon": 12},
+    },
 }
 # These runs finish, so their folders have the categories and moments of the tables.
 SCALED = {**SITES, "normalise": "columns"}
@@ -158,6 +172,13 @@ TUNED = {
     "problem": RIDGE,
     "baselines": ["nids"],
     "select": {"to": "distance=1e-3", "cost": "communications", "budget": 200, "trials": 3},
+}
+# Its trials have no curves.
+LEAN = {
+    **RUNS["rounds"],
+    "name": "lean",
+    "baselines": ["decentralized_sgd"],
+    "select": {"metric": "loss", "trials": 3},
 }
 PER_SEED = {**TUNED, "name": "per-seed", "seeds": 2, "select": {**TUNED["select"], "per_seed": ["nids"]}}
 
@@ -224,6 +245,7 @@ def main(root: Path) -> None:
     fedsim.sweep(SWEEP, folder=root / "sweep")
     fedsim.sweep(SEARCH, folder=root / "search")
     fedsim.sweep(TUNED, folder=root / "tuned")
+    fedsim.sweep(LEAN, folder=root / "lean")
     fedsim.sweep(PER_SEED, folder=root / "per-seed")
     (root / "expected.json").write_text(json.dumps(expected, indent=1) + "\n")
     (root / "predictions.json").write_text(json.dumps(predictions, indent=1) + "\n")
