@@ -82,27 +82,27 @@ def softmax(z: Array) -> Array:
 def with_server(
     runs: list[Run], X: Array, y: Array, n: int = 40, cohort: int = 10, size: int = 10, steps: int = 5
 ) -> list[list[float]]:
-    """Return the losses of FedAvg and SCAFFOLD for a perceptron, on four fifths of the digits."""
-    X, Y = X[:1440].astype(np.float32), np.eye(10, dtype=np.float32)[y[:1440]]
+    """Return the losses of FedAvg and SCAFFOLD for fedsim's perceptron, on four fifths of the digits."""
+    X, Y = X[:1440], np.eye(10)[y[:1440]]
     m = len(X) // n
     shapes = (1, 64, 32), (1, 1, 32), (1, 32, 10), (1, 1, 10)
 
     def models(run: Run) -> Iterator[list[Array]]:
         rng = np.random.default_rng(run.seed)
-        server = [rng.uniform(-0.15, 0.15, shape).astype(np.float32) for shape in shapes]
-        controls = [np.zeros((n, *shape[1:]), np.float32) for shape in shapes]
+        server = [rng.uniform(-0.15, 0.15, shape) for shape in shapes]
+        controls = [np.zeros((n, *shape[1:])) for shape in shapes]
         common = [0 * p for p in server]
         has_controls = run.method == "scaffold"
-        for step in map(np.float32, run.steps()):
+        for step in run.steps():
             nodes = rng.choice(n, cohort, replace=False)
             local = [p.repeat(cohort, 0) for p in server]
             shifts = [c - own[nodes] for c, own in zip(common, controls, strict=True) if has_controls]
             for _ in range(steps):
                 rows = m * nodes[:, None] + rng.integers(m, size=(cohort, size))
                 A, (W1, b1, W2, b2) = X[rows], local
-                hidden = np.maximum(A @ W1 + b1, 0)
+                hidden = np.tanh(A @ W1 + b1)
                 d2 = (softmax(hidden @ W2 + b2) - Y[rows]) / size
-                d1 = (d2 @ W2.mT) * (hidden > 0)
+                d1 = (d2 @ W2.mT) * (1 - hidden * hidden)
                 slopes = A.mT @ d1, d1.sum(1, keepdims=True), hidden.mT @ d2, d2.sum(1, keepdims=True)
                 for j, slope in enumerate(slopes):
                     local[j] -= step * (slope + shifts[j] if has_controls else slope)
@@ -115,6 +115,6 @@ def with_server(
 
     def loss(model: list[Array]) -> float:
         W1, b1, W2, b2 = (p[0] for p in model)
-        return -np.log((softmax(np.maximum(X @ W1 + b1, 0) @ W2 + b2) * Y).sum(1)).mean()
+        return -np.log((softmax(np.tanh(X @ W1 + b1) @ W2 + b2) * Y).sum(1)).mean()
 
     return [run.losses(models(run), loss) for run in runs]
