@@ -30,7 +30,8 @@ class LocalMomentum(SyncAlgorithm):
     eta: float = 0.05
 
     async def cohort(self, k, n, rng):
-        return rng.shared().permutation(n)[:2]
+        # With this name, a seed samples the same clients as in the built-in methods.
+        return rng.shared("participants").permutation(n)[:2]
 
     async def start(self, x0, f, rng):
         return State(x0[:1], torch.zeros_like(x0))
