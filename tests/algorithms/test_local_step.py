@@ -212,6 +212,8 @@ def test_sampled_clients_download_the_vectors_that_they_read(cls, n_vectors):
     result = fedsim.run(**SMALL, algorithm=cls(participants=2, **STEPS))
     n_scalars = cls is papers.FedCM
     assert result.last("bytes_down") == 3 * 2 * 8 * (5 * n_vectors + n_scalars)
+    # As in SCAFFOLD, they travel with the model.
+    assert (result.last("messages"), result.last("communications")) == (3 * 2 * 2, 3 * 2 * 2)
     assert not [note for note in result.facts["notes"] if "receive" in note]
 
 
