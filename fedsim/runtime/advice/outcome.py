@@ -144,9 +144,10 @@ class Approach:
         size = self._norm_of_coefficients(models[-1])
         if knows_optimum:
             # A method with a bias stops before the optimum, and no horizon helps against that.
-            distance = path[-1, 0]
+            halfway, distance = path[ends[1:], 0]
             remaining = distance if remaining > distance / 10 else remaining
-            rate = math.log(path[ends[1], 0] / distance) / (horizon - times[ends[1]]) if distance else rate
+            if halfway and distance:  # Rounding may put a converged model exactly on the optimum.
+                rate = math.log(halfway / distance) / (horizon - times[ends[1]])
         if not remaining > FAR * size > 0:
             return []
 
