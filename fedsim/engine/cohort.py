@@ -280,7 +280,9 @@ def _pairs(positions, rows, tiles):  # pragma: no cover - compiled
             heights[client] = tiles[tile, 0]
             client += 1
 
-    into, other, levels = np.empty(n_clients, np.int64), np.empty(n_clients, np.int64), np.empty(n_clients, np.int64)
+    into = np.empty(n_clients, np.int64)
+    other = np.empty(n_clients, np.int64)
+    levels = np.empty(n_clients, np.int64)
     n_pairs = 0
     # The first `n_clients` entries of `positions`, `rows` and `heights` belong to the clients that are left.
     for level in range(largest_height):
@@ -288,10 +290,14 @@ def _pairs(positions, rows, tiles):  # pragma: no cover - compiled
         for client in range(n_clients):
             shares_subtree = n_left > 0 and positions[client] >> (level + 1) == positions[n_left - 1] >> (level + 1)
             if shares_subtree and level < heights[n_left - 1]:
-                into[n_pairs], other[n_pairs], levels[n_pairs] = rows[n_left - 1], rows[client], level
+                into[n_pairs] = rows[n_left - 1]
+                other[n_pairs] = rows[client]
+                levels[n_pairs] = level
                 n_pairs += 1
             else:
-                positions[n_left], rows[n_left], heights[n_left] = positions[client], rows[client], heights[client]
+                positions[n_left] = positions[client]
+                rows[n_left] = rows[client]
+                heights[n_left] = heights[client]
                 n_left += 1
         n_clients = n_left
     return into[:n_pairs], other[:n_pairs], levels[:n_pairs], rows[:n_clients]
