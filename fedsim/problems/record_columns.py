@@ -11,7 +11,7 @@ import numpy as np
 
 from fedsim.system.kernels import inner_kernel, njit
 
-TILE = 256  # records that stay in the first-level cache
+TILE = 1024  # records whose results stay in the first-level cache
 
 
 @njit(cache=True)
