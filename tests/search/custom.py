@@ -94,8 +94,8 @@ def rank(points, node):
 
 
 def capped(x):
-    """Project onto the points whose coordinates are at most 0.6."""
-    return np.minimum(x, 0.6)
+    """Limit the coordinates to 0.6. Whole numbers stay whole, as `problem.integer` requires."""
+    return np.minimum(x, np.where(x == np.round(x), 0.0, 0.6))
 
 
 @fedsim.linear_loss(curvature=(-0.125, 1))
