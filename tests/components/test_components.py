@@ -1,16 +1,17 @@
 """No setting is ignored: whatever a component does not know is rejected, and the error names it, at every depth."""
 
 import json
-from dataclasses import fields
+from dataclasses import fields, make_dataclass
 from functools import cache
 from pathlib import Path
 from typing import get_args, get_type_hints
 
 import pytest
 
+from fedsim.api.step_sizes import Cosine, StepSize
 from fedsim.components import registry
 from fedsim.components.declared_keys import dataclasses_in, kinds_of
-from fedsim.components.factory import Registered, build
+from fedsim.components.factory import Registered, build, make
 from fedsim.errors import InputError
 from fedsim.problems.build import checked
 from fedsim.problems.parameters import PERCEPTRONS
@@ -139,3 +140,14 @@ def test_every_mistake_of_every_section_comes_in_one_report():
         "schedule.horizn: unknown key (did you mean 'horizon'?)",
     ):
         assert part in str(refused.value)
+
+
+def test_classes_that_share_the_schema_of_schedules_stay_strict():
+    """Each new class gets it from the first one, also beside a key that names a schedule itself."""
+    cosine = {"kind": "cosine", "from": 0.5}
+    for keys in (["eta"], ["eta", "gamma"]):
+        cls = make_dataclass("Own", [*((key, StepSize) for key in keys), ("decay", Cosine)], frozen=True)
+        values = dict.fromkeys([*keys, "decay"], cosine)
+        assert set(vars(make(cls, values)).values()) == {Cosine(first=0.5)}
+        with pytest.raises(InputError, match=r"(?s)eta\.from: .* without quotes.*eta\.until: unknown key"):
+            make(cls, values | {"eta": cosine | {"from": "1", "until": 3}})
