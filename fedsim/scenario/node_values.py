@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fedsim.scenario.provided_objects import Provided
+from fedsim.scenario.provided_objects import Provided, is_network
 from fedsim.system.authors import is_of_fedsim
 from fedsim.topology.labelled_values import has_labels, series_as_data
 
@@ -59,9 +59,7 @@ def _arguments_in(sections: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 
 
 def _argument_of(component: Any, name: str) -> Any:
-    from fedsim.problems.network import Network
-
-    if isinstance(component, Network):
+    if is_network(component):
         return component._settings().get(name)
     # A custom field of the same name may mean something else.
     classes = filter(is_of_fedsim, type(component).__mro__)
