@@ -229,14 +229,17 @@ def save(figure: Figure, out: Path, suffixes: Sequence[str] = (".png", ".svg"), 
 
 def _write_with_one_layout(figure: Figure, files: Sequence[Path]) -> None:
     """Write a figure to each file. Its layout is computed only once for all of them."""
+    from matplotlib import rc_context
+    from matplotlib.layout_engine import ConstrainedLayoutEngine
+
     from fedsim.results.figures.fonts import without_glyph_warnings
 
     undated = {".svg": {"Date": None}, ".pdf": {"CreationDate": None}}  # Without dates, equal results give equal files.
-    with without_glyph_warnings():
-        if len(files) > 1:
-            # Compute the layout, and freeze it.
-            figure.draw_without_rendering()
-            figure.set_layout_engine(None)
+    # If a figure has a layout engine, such as the user's default, matplotlib draws it twice for each file.
+    without_engine: Any = {"figure.autolayout": False, "figure.constrained_layout.use": False}
+    with without_glyph_warnings(), rc_context(without_engine):
+        ConstrainedLayoutEngine().execute(figure)
+        figure.set_layout_engine(None)
         for file in files:
             with writing(file):
                 figure.savefig(file, metadata=undated.get(file.suffix))

@@ -6,6 +6,7 @@ import xml.etree.ElementTree as ET
 
 import numpy as np
 import pytest
+from matplotlib import rc_context
 from matplotlib.ticker import EngFormatter
 from support.written_results import study
 
@@ -201,6 +202,15 @@ def test_the_same_results_give_the_same_files(many, tmp_path):
     second = many.plot(out=tmp_path / "b", metric="loss", against="bytes")
     for one, two in zip(first[1:], second[1:], strict=True):
         assert one.read_bytes() == two.read_bytes()
+
+
+def test_a_default_layout_of_the_user_does_not_change_a_figure(tmp_path):
+    """matplotlib would apply it after fedsim's layout, which leaves room for the legend."""
+    found = study(tmp_path, [("A", 0, [9, 1]), ("B", 0, [9, 2])])
+    (usual,) = found.plot(metric="loss", against="bytes", out=tmp_path / "usual.svg")
+    with rc_context({"figure.autolayout": True}):
+        files = found.plot(metric="loss", against="bytes", out=tmp_path / "tight")
+    assert files[1].read_bytes() == usual.read_bytes()
 
 
 def test_what_cannot_be_drawn_is_refused(tmp_path):
