@@ -144,8 +144,10 @@ class Cohort:
 
     def total_of_ranks(self, tile_sums: NDArray) -> torch.Tensor:
         """Return the sum `[d]` over all ranks, given the sums `[tiles, d]` of this rank's tiles that have clients."""
-        if self._layout.size == 1 or not len(self.members):
+        if not len(self.members):
             return self.whole(torch.from_numpy(tile_sums))
+        if self._layout.size == 1:
+            return torch.from_numpy(self._total_of_tiles(tile_sums))
         total = add_rows_of_all_ranks(
             tile_sums, self.counts(), add=self._total_of_tiles, transport=self._layout.transport
         )
@@ -160,6 +162,7 @@ class Cohort:
         """Add up the sums `[tiles, d]` of all ranks' tiles that have clients, and return the total `[d]`."""
         return self._total_of_tiles(sums) if len(self.members) else sums.new_zeros(sums.shape[1])
 
+    @np.errstate(over="ignore", invalid="ignore")  # The run reports a model that has diverged.
     def _total_of_tiles(self, sums: Iterable[Any]) -> Any:
         remaining_sums = iter(sums)
         sum_of_subtree = {
@@ -185,7 +188,7 @@ class Cohort:
         for low, high in pairwise(map(int, self._running_positions)):
             subtrees = intervals(low, high, self._layout.n)
             bounds = [*(number * 2**height for height, number in subtrees), high]
-            counts = np.diff(np.searchsorted(self._positions, bounds)).tolist()
+            counts = [end - begin for begin, end in pairwise(self._positions.searchsorted(bounds).tolist())]
             tiles.append([_Tile(*subtree, count) for subtree, count in zip(subtrees, counts, strict=True)])
         return tiles
 
