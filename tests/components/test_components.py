@@ -143,7 +143,7 @@ def test_every_mistake_of_every_section_comes_in_one_report():
 
 
 def test_classes_that_share_the_schema_of_schedules_stay_strict():
-    """Each new class gets it from the first one, also beside a key that names a schedule itself."""
+    """Every class with a step size accepts valid schedules and rejects wrong keys, also if it has a `Cosine` field."""
     cosine = {"kind": "cosine", "from": 0.5}
     for keys in (["eta"], ["eta", "gamma"]):
         cls = make_dataclass("Own", [*((key, StepSize) for key in keys), ("decay", Cosine)], frozen=True)

@@ -205,7 +205,7 @@ def test_the_same_results_give_the_same_files(many, tmp_path):
 
 
 def test_a_default_layout_of_the_user_does_not_change_a_figure(tmp_path):
-    """matplotlib would apply it after fedsim's layout, which leaves room for the legend."""
+    """A figure has the same bytes with and without the setting `figure.autolayout`."""
     found = study(tmp_path, [("A", 0, [9, 1]), ("B", 0, [9, 2])])
     (usual,) = found.plot(metric="loss", against="bytes", out=tmp_path / "usual.svg")
     with rc_context({"figure.autolayout": True}):
